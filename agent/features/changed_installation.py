@@ -4,11 +4,11 @@ The node then differs from its peers, which only a failover would show.
 """
 
 import contextlib
+import hashlib
 import json
 import os
 import shlex
-import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
@@ -27,8 +27,6 @@ from agent.util.paths import Paths
 from agent.util.state_file import StateFile
 
 MAX_EDITED_FILES = 3
-MAX_REMEMBERED_EDITS = 1000  # The list is kept in /run, which is small.
-CTIME_LAG_SECONDS = 1.0  # The kernel stamps files with a clock that ticks less often.
 REPEAT_INSTALLATION = (
     "run `rm /etc/bootstrap/setup.done; systemctl start setup`. If the node is active, that moves"
     " the service"
@@ -53,19 +51,16 @@ def read_installation_time(paths: Paths) -> float | None:
 
 
 class FileScan(NamedTuple):
-    """The result of the last search for edited files. The times are on the wall clock."""
+    """The result of the last search for edited files, and a digest of what it has depended on."""
 
-    installed_at: Annotated[float, "installed_at"] = 0.0
-    started_at: Annotated[float, "started_at"] = 0.0
+    digest: Annotated[str, "digest"] = ""
     edited: Annotated[tuple[str, ...], "edited"] = ()
 
 
-def list_edited_files(
-    paths: Paths, checked_at: float, known_edits: Collection[str] = ()
-) -> list[str]:
-    """Return the service's files and links that were edited or deleted since their installation.
+def list_edited_files(paths: Paths, installed_at: float) -> list[str]:
+    """Return the first few of the service's files and links that were edited or deleted.
 
-    All paths except the `known_edits` were as they should be at the time `checked_at`.
+    `installed_at` is when the whole installation ended, including the operator's setup script.
     """
     # A build has thousands of files, for which `read_json` and pathlib would take most of the time.
     records = {}
@@ -73,37 +68,32 @@ def list_edited_files(
         text = read_optional_text(paths.config_dir / "installer/files.json")
         records = dict(json.loads(text or "{}"))
     root = str(paths.root).rstrip("/")
-    edited = []
-    for recorded_path, record in records.items():
-        file = recorded_path.replace("/./", "/")  # The path of a link is spelled like this.
-        # The agent has a private /var/tmp, so files in the real one would seem to be deleted.
-        if file.startswith("/var/tmp/"):  # noqa: S108
-            continue
+    touched = {}
+    for recorded_path in records:
         try:
-            has_changed = os.lstat(root + file).st_ctime > checked_at or file in known_edits
+            status = os.lstat(root + recorded_path)
         except OSError:
-            has_changed = True
-        if has_changed and find_installed_entry(Path(root + file), record) is None:
-            edited.append(file)
-    return sorted(edited)
+            touched[recorded_path] = (0, 0)
+            continue
+        # A change before the end of the installation is the setup script's, and is intended.
+        if status.st_ctime > installed_at:
+            touched[recorded_path] = (status.st_ino, status.st_ctime_ns)
 
-
-def scan_installed_files(paths: Paths, installed_at: float) -> list[str]:
-    """Return the edited files. One that was only touched, as by `chown -R`, is read only once."""
+    # `chown -R` touches every file. They are read again only if one of them has changed since.
     scan_path = paths.runtime_dir / "edited_files.json"
-    last_scan = read_json(scan_path, FileScan) or FileScan()
-    started_at = time.time() - CTIME_LAG_SECONDS
-    # A change before the end of the installation is the setup script's, and is intended.
-    checked_at = installed_at
-    known_edits: set[str] = set()
-    if last_scan.installed_at == installed_at and installed_at < last_scan.started_at <= started_at:
-        checked_at = last_scan.started_at
-        known_edits = set(last_scan.edited)
-    edited = list_edited_files(paths, checked_at, known_edits)
-    scan = FileScan(installed_at, started_at, tuple(edited))
-    if len(edited) <= MAX_REMEMBERED_EDITS:
+    scan = read_json(scan_path, FileScan) or FileScan()
+    digest = hashlib.sha256(ascii((installed_at, touched)).encode()).hexdigest()
+    if scan.digest != digest:
+        edited = sorted(
+            os.path.normpath(name)
+            for name in touched
+            if find_installed_entry(Path(root + name), records[name]) is None
+        )
+        # The agent has a private /var/tmp, so files in the real one would seem to be deleted.
+        edited = [name for name in edited if not name.startswith("/var/tmp/")]  # noqa: S108
+        scan = FileScan(digest, tuple(edited[: MAX_EDITED_FILES + 1]))
         try_write_atomic(scan_path, json.dumps(to_json(scan)))
-    return edited
+    return list(scan.edited)
 
 
 def find_restore_command(paths: Paths, edited_file: str) -> str | None:
@@ -172,7 +162,7 @@ class ChangedInstallationFeature(PeriodicCheck):
                 blocks_takeover=True,
                 is_disruptive=True,
             )
-        if edited := scan_installed_files(self.paths, installed_at):
+        if edited := list_edited_files(self.paths, installed_at):
             names = ", ".join(edited[:MAX_EDITED_FILES])
             if len(edited) > MAX_EDITED_FILES:
                 names += " and more"

@@ -5,6 +5,7 @@ from pathlib import Path
 from agent.disk.directories_conf import list_shared_directories
 from agent.features.periodic_check import PeriodicCheck
 from agent.setup.hidden_changes import (
+    TAIL_SEPARATOR,
     HiddenChange,
     load_hidden_changes,
     read_file_state,
@@ -22,7 +23,9 @@ HIDDEN_FILES_REMEDY = (
 def is_change_in_effect(change: HiddenChange) -> bool:
     """Return whether the visible file is as the setup script wants it."""
     state = read_file_state(Path(change.path), with_content=change.file_property == "content")
-    return state.get(change.file_property, "") == change.wanted
+    value = state.get(change.file_property, "")
+    # Agents up to 0.13.3 recorded no checksum of a large file's end.
+    return change.wanted in (value, value.partition(TAIL_SEPARATOR)[0])
 
 
 def find_hidden_files(paths: Paths) -> list[str]:

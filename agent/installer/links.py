@@ -36,13 +36,17 @@ def install_links(root: Path, links: Mapping[str, Link]) -> None:
     uninstall_files(root, links)  # An earlier version may have had a file there.
     paths = {destination: root / destination.lstrip("/") for destination in links}
     validate_destinations(root, [name for name, path in paths.items() if not path.is_symlink()])
+    targets = {}
     records = {}
     for destination, link in links.items():
-        checksum = hash_file(Path(os.path.normpath(paths[destination].parent / link.target)))
-        records[LINK_PATH_PREFIX + destination] = [LINK_TARGET_PREFIX + link.target, checksum, ""]
+        directory = paths[destination].parent
+        target = Path(os.path.normpath(directory / link.target)).resolve()
+        # On this node, one of the directories may be the operator's link to another place.
+        targets[destination] = os.path.relpath(target, directory.resolve())
+        entries = [LINK_TARGET_PREFIX + targets[destination], hash_file(target), ""]
+        records[LINK_PATH_PREFIX + destination] = entries
     record_destinations(root, records.items())
-    for destination, link in links.items():
-        path = paths[destination]
+    for destination, path in paths.items():
         path.parent.mkdir(parents=True, exist_ok=True)
         path.unlink(missing_ok=True)
-        path.symlink_to(link.target)
+        path.symlink_to(targets[destination])

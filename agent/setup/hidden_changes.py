@@ -20,6 +20,7 @@ HIDDEN_CHANGES_FILE = "setup.hidden"
 MAX_HIDDEN_CHANGES = 1000  # The active node checks all of them in every pass.
 MAX_HASHED_BYTES = 16 << 20  # Reading a database's files to their end would take too long.
 HASHED_TAIL_BYTES = 1 << 20  # An archive such as a jar ends with the checksums of its content.
+TAIL_SEPARATOR = ", ending "
 FILE_PROPERTIES = ("content", "owner", "mode")
 
 FileState = dict[str, str]
@@ -43,10 +44,11 @@ def describe_content(path: Path, status: os.stat_result) -> str:
     if not stat.S_ISREG(status.st_mode):
         return f"type {stat.filemode(status.st_mode)[0]}"
     with os.fdopen(open_regular_file(path, os.O_RDONLY), "rb") as file:
-        digest = hashlib.sha256(file.read(MAX_HASHED_BYTES))
-        file.seek(max(MAX_HASHED_BYTES, status.st_size - HASHED_TAIL_BYTES))
-        digest.update(file.read(HASHED_TAIL_BYTES))
-    return f"{status.st_size} bytes {digest.hexdigest()}"
+        text = f"{status.st_size} bytes {hashlib.sha256(file.read(MAX_HASHED_BYTES)).hexdigest()}"
+        if status.st_size > MAX_HASHED_BYTES:
+            file.seek(status.st_size - HASHED_TAIL_BYTES)
+            text += TAIL_SEPARATOR + hashlib.sha256(file.read(HASHED_TAIL_BYTES)).hexdigest()
+    return text
 
 
 def read_file_state(path: Path, *, with_content: bool = True) -> FileState:

@@ -74,7 +74,7 @@ class RolloutMonitor:
 
     def explain_failure(self, view: ClusterView, release: Release) -> str | None:
         """Return why the rollout has failed and what to do, or None if that is not known."""
-        lacks_memory = self.has_seen_full_lab or (is_lab_nearly_full() and self.is_lab)
+        lacks_memory = self.has_seen_full_lab or (self.is_lab and is_lab_nearly_full())
         if lacks_memory and not self.is_complete(view, release):
             return f"The rollout has not finished. {describe_memory_shortage()}"
         return explain_failed_version(view, release)
@@ -139,7 +139,7 @@ class RolloutMonitor:
 
     def has_failed(self, view: ClusterView, release: Release) -> bool:
         """Return whether a node rejected the new version or agent, or a long outage followed it."""
-        if is_lab_full() and self.is_lab:
+        if self.is_lab and is_lab_full():
             self.has_seen_full_lab = True
             return True  # The nodes may be unable even to report a failure.
         limit_seconds = MAX_OUTAGE_SECONDS

@@ -8,7 +8,8 @@ from enum import Enum
 from agent.installer.parts import PART_BYTES
 
 PRIVATE_KEY_PATTERN = re.compile(
-    rb"-----BEGIN [A-Z0-9 ]{0,20}PRIVATE KEY(?: BLOCK)?-----(?:\s|\\[rn])+"
+    rb"-----BEGIN [A-Z0-9 ]{0,20}PRIVATE KEY(?: BLOCK)?-----(?:\s|\\[rn])"
+    rb"""(?:[\s"'+,]|\\[rn])*"""  # Source code may have a string for each line.
     rb"(?:[\w-]+: [^\n\\]*(?:\n|\\[rn])(?:\s|\\[rn])*)*"  # An encrypted key has header lines.
     rb"(?:[A-Za-z0-9+/]|\\/){40}"
 )
@@ -46,12 +47,12 @@ class Mistake(Enum):
 def find_mistake(destination: str, mode: int, content: bytes) -> Mistake | None:
     """Return the most serious mistake that a file with this path on the node may be, or None."""
     name = destination.rpartition("/")[2]
-    if LIBRARY_PATTERN.search(destination):
-        return None  # Libraries come with sample keys and settings, which are public anyway.
     if name == "pyvenv.cfg":
         return Mistake.VIRTUAL_ENVIRONMENT
     if PRIVATE_KEY_PATTERN.search(content, 0, PART_BYTES):
         return Mistake.PRIVATE_KEY
+    if LIBRARY_PATTERN.search(destination):
+        return None  # Some libraries are published with their authors' own settings.
     if ENV_FILE_PATTERN.fullmatch(name):
         return Mistake.ENV_FILE
     if not mode & (stat.S_IRGRP | stat.S_IROTH):

@@ -13,6 +13,7 @@ from agent.util.disk_usage import (
 from deploy import LAB_STATE_DIR, CommandError
 
 MEMORY_MESSAGE = "This computer has too little memory for the lab, which keeps all files in memory"
+LOW_SPACE_PERCENT = 75
 LOW_SPACE_BYTES = 256 << 20
 """A write that fails often frees its space again. MariaDB, for example, asks for 96 MiB at once."""
 
@@ -32,10 +33,9 @@ def is_lab_full(percent: int = FULL_DISK_PERCENT) -> bool:
 
 def is_lab_nearly_full() -> bool:
     """Return whether a lab exists, and has so little space left that this may explain a failure."""
-    try:
-        return measure_free_lab_bytes() < LOW_SPACE_BYTES or is_lab_full(NEARLY_FULL_DISK_PERCENT)
-    except FileNotFoundError:
-        return False
+    if is_lab_full(NEARLY_FULL_DISK_PERCENT):
+        return True
+    return is_lab_full(LOW_SPACE_PERCENT) and measure_free_lab_bytes() < LOW_SPACE_BYTES
 
 
 def choose_memory_remedy() -> str:

@@ -149,3 +149,19 @@ def test_large_build_is_refused_before_it_fills_a_new_lab(
     set_free_space(free_mib)
     with nullcontext() if fits else raises_naming(CommandError, MEMORY_MESSAGE, "240 MB"):
         lab_room.validate_lab_has_room({"app.jar": bytes(size_mib * MIB)}, 3, saved_copies=3)
+
+
+def test_failed_service_in_a_small_lab_with_room_keeps_its_remedy(cluster, set_free_space):
+    set_free_space(240, total_mib=390)
+    for name in NODES:
+        cluster.set_status(name, "passive", **fail_units("mariadb.service"))
+    assert MEMORY_MESSAGE not in read_status(cluster)
+    assert "active-passive logs" in read_status(cluster)
+
+
+def test_rollout_outside_the_lab_works_without_statvfs_as_on_windows(tmp_path, monkeypatch):
+    monkeypatch.delattr(os, "statvfs")
+    monitor = RolloutMonitor(SimpleNamespace(echo=print, state_dir=tmp_path))
+    view = SimpleNamespace(nodes=())
+    assert not monitor.has_failed(view, RELEASE)
+    assert monitor.explain_failure(view, RELEASE) is None

@@ -241,6 +241,13 @@ def test_private_key_gets_one_warning(run_cli, options):
     assert_names(warning, "dist/tls.key", "/etc/credstore")
 
 
+def test_private_key_in_source_code_gets_a_warning(run_cli):
+    code = f'KEY = ("-----BEGIN PRIVATE KEY-----\\n" +\n    "{"Ab0/" * 16}\\n")'
+    write_project({"dist/site-packages/billing/tls.py": code})
+    (warning,) = list_warnings(run_cli)
+    assert_names(warning, "billing/tls.py", "/etc/credstore")
+
+
 def test_libraries_and_samples_get_no_warning(run_cli):
     tree = {"vendor/README.md": README_OF_DOTENV, ".env.example": "", "node_modules/psl/.env": ""}
     write_project({f"dist/{name}": text for name, text in tree.items()})

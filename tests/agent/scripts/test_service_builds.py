@@ -1,18 +1,19 @@
 """Test how a node installs a large build with links, and notices later edits."""
 
+import hashlib
 import json
 import os
 import random
-import time
+import shutil
 from pathlib import Path
 
 import pytest
 
-from agent.features import changed_installation
-from agent.features.changed_installation import find_restore_command, scan_installed_files
+from agent.features.changed_installation import find_restore_command, list_edited_files
+from agent.features.hidden_files import is_change_in_effect
 from agent.installer import installed_paths
 from agent.installer.files import install_files, uninstall_all_files_except
-from agent.setup.hidden_changes import read_file_state
+from agent.setup.hidden_changes import HiddenChange, read_file_state
 from agent.util.paths import Paths
 from deploy.cluster.settings import load_settings
 from deploy.release.application import build_application_files
@@ -46,7 +47,7 @@ class Node:
         self.installed_at = wait_for_new_ctime(self.directory)
 
     def list_edits(self):
-        return scan_installed_files(self.paths, self.installed_at)
+        return list_edited_files(self.paths, self.installed_at)
 
 
 def wait_for_new_ctime(directory):
@@ -109,33 +110,33 @@ def test_deleted_or_redirected_link_counts_as_an_edit(node, name, new_target):
     assert node.list_edits() == [f"/opt/app/{name}"]
 
 
-def test_touched_file_is_read_once_and_an_edit_stays_reported(node, monkeypatch):
-    node.install({"touched": "a", "edited": "b", "later": "c"})
+def test_touched_files_are_read_again_only_after_another_change(node, monkeypatch):
+    node.install({"touched": "a", "edited": "b"})
     (node.app / "touched").touch()
     (node.app / "edited").write_text("edit")
-    wait_for_new_ctime(node.directory)
-    monkeypatch.setattr(changed_installation, "CTIME_LAG_SECONDS", 0)
     assert node.list_edits() == ["/opt/app/edited"]
-
-    names = []
-    hash_file = installed_paths.hash_file
-    monkeypatch.setattr(
-        installed_paths, "hash_file", lambda path: names.append(path.name) or hash_file(path)
-    )
-    wait_for_new_ctime(node.directory)
-    wait_for_new_ctime(node.directory)
-    (node.app / "later").write_text("edit")
-    assert node.list_edits() == ["/opt/app/edited", "/opt/app/later"]
-    assert "touched" not in names
-
-
-def test_edit_is_found_after_the_clock_was_set_back(node, monkeypatch):
-    node.install({"a": "a"})
     with monkeypatch.context() as patch:
-        patch.setattr(time, "time", lambda: node.installed_at + 3600)
-        assert node.list_edits() == []
-    (node.app / "a").write_text("edit")
+        patch.setattr(installed_paths, "hash_file", None)
+        assert node.list_edits() == ["/opt/app/edited"]
+    wait_for_new_ctime(node.directory)
+    (node.app / "touched").write_text("edit")
+    assert node.list_edits() == ["/opt/app/edited", "/opt/app/touched"]
+
+
+def test_edit_is_found_in_a_directory_that_was_swapped_in(node):
+    node.install({"a": "a", "b": "b"})
+    copy = shutil.copytree(node.app, node.app.with_name("new"))
+    (copy / "a").write_text("edit")
+    assert node.list_edits() == []
+    node.app.rename(node.app.with_name("old"))
+    copy.rename(node.app)
     assert node.list_edits() == ["/opt/app/a"]
+
+
+def test_link_finds_its_target_from_a_directory_that_the_operator_has_moved(node):
+    write_tree(node.root, {"data/static": None, "opt/app/static": "-> ../../data/static"})
+    node.install({"lib/a.js": "a", "static/a.js": "-> ../lib/a.js"})
+    assert (node.app / "static/a.js").read_text() == "a"
 
 
 def test_existing_tree_is_backed_up_and_comes_back(tmp_path, monkeypatch):
@@ -156,3 +157,10 @@ def test_hidden_change_at_the_end_of_a_large_archive_is_noticed(tmp_path):
         path.write_bytes(bytes(20 * MB) + end)
         contents.add(read_file_state(path)["content"])
     assert len(contents) == 2
+
+
+def test_hidden_change_to_a_large_file_that_0_13_3_has_recorded_can_take_effect(tmp_path):
+    path = Path(tmp_path, "app.jar")
+    path.write_bytes(bytes(20 * MB))
+    wanted = f"{20 * MB} bytes {hashlib.sha256(bytes(16 * MB)).hexdigest()}"
+    assert is_change_in_effect(HiddenChange(str(path), "content", "", wanted, "5f3a9c01"))
