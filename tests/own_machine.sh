@@ -37,6 +37,7 @@ inner_script='
     umount -R /sys/fs/cgroup
     mount -t cgroup2 none /sys/fs/cgroup
     ip link set lo up
+    export OWN_MACHINE=1
     "$@" || exit $?
     exit 0'
 exec 3<&0 # a background command would otherwise get /dev/null as its input

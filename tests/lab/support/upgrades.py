@@ -21,6 +21,7 @@ from tests.lab.support.cluster import (
     run_cli,
 )
 from tests.lab.support.marks import make_lab_spec
+from tests.support.run_directory import ROOMY_RUN_OPTIONS, remount_run
 
 AGENT = build_agent()
 CLUSTER_OPTION = ("--cluster", str(LAB_STATE_DIR))
@@ -64,6 +65,7 @@ def extract_release_with_lab(commit, directory):
     directory.mkdir()
     extract_commit(commit, directory)
     shutil.copy(CHECKOUT / "deploy/lab/rootfs.py", directory / "deploy/lab")
+    remount_run(ROOMY_RUN_OPTIONS)
 
 
 def copy_checkout_with_short_trial(directory, seconds):
