@@ -35,7 +35,7 @@ class Mistake(Enum):
     OWNER_ONLY = (
         "may be read only by its owner here, but by every user on a node, and the release web site"
         " may get an unencrypted copy. If it is confidential, list it in `secrets` instead."
-        " Otherwise, run `chmod a+r` on it."
+        " Otherwise, run `chmod -R a+rX` on it or on its directory."
     )
     VIRTUAL_ENVIRONMENT = (
         "belongs to a Python virtual environment, which works only at the path and with the Python"
