@@ -8,38 +8,24 @@ from typing import NamedTuple
 
 from agent.installer.description import NodeService
 from agent.installer.parts import join_parts
-from agent.util.files import read_blocks
+from agent.util.files import READ_BLOCK_BYTES
+
+ZIP_HEADER_BYTES = 30  # An entry has this header, then its name, and then its content.
 
 
-class LooseFile(NamedTuple):
-    """A file in the installer's working directory."""
+class SourceFile(NamedTuple):
+    """A file in the working directory, or the part of an archive that holds one file."""
 
-    path: Path
-
-    @property
-    def size_bytes(self) -> int:
-        """The size of the content."""
-        return self.path.stat().st_size
-
-    def iter_blocks(self) -> Iterator[bytes]:
-        """Yield the content in blocks."""
-        return read_blocks(self.path.open("rb"))
-
-
-class ArchivedFile(NamedTuple):
-    """A file in the ZIP archive of a directory."""
-
-    archive: zipfile.ZipFile
-    entry: zipfile.ZipInfo
-
-    @property
-    def size_bytes(self) -> int:
-        """The size of the content."""
-        return self.entry.file_size
+    path: str
+    offset: int
+    size_bytes: int
 
     def iter_blocks(self) -> Iterator[bytes]:
         """Yield the content in blocks."""
-        return read_blocks(self.archive.open(self.entry))
+        with open(self.path, "rb") as file:  # noqa: PTH123 - This is faster than pathlib.
+            file.seek(self.offset)
+            for start in range(0, self.size_bytes, READ_BLOCK_BYTES):
+                yield file.read(min(READ_BLOCK_BYTES, self.size_bytes - start))
 
 
 class Link(NamedTuple):
@@ -48,9 +34,20 @@ class Link(NamedTuple):
     target: str  # This is relative to the link's own directory.
 
 
-SourceFile = LooseFile | ArchivedFile
 OperatorFiles = dict[str, SourceFile | Link]
 """What the operator wants at each path on the node."""
+
+
+def list_archive(name: str) -> Iterator[tuple[str, SourceFile | Link]]:
+    """Yield the files and links in a directory's archive, which the command does not compress."""
+    # With 100,000 files, an open `ZipFile` would take a third of the installer's memory.
+    with zipfile.ZipFile(name) as archive:
+        for entry in archive.infolist():
+            if stat.S_ISLNK(entry.external_attr >> 16):  # These bits hold the Unix mode.
+                yield entry.filename, Link(archive.read(entry).decode())
+            else:
+                offset = entry.header_offset + ZIP_HEADER_BYTES + len(entry.filename.encode())
+                yield entry.filename, SourceFile(name, offset, entry.file_size)
 
 
 def read_operator_files(service: NodeService) -> OperatorFiles:
@@ -59,15 +56,9 @@ def read_operator_files(service: NodeService) -> OperatorFiles:
         join_parts(name, part_names)
     contents: OperatorFiles = {}
     for directory, name in service.archives.items():
-        archive = zipfile.ZipFile(name)
-        for entry in archive.infolist():
-            destination = f"{directory}/{entry.filename}"
-            if stat.S_ISLNK(entry.external_attr >> 16):  # These bits hold the Unix mode.
-                contents[destination] = Link(archive.read(entry).decode())
-            else:
-                contents[destination] = ArchivedFile(archive, entry)
+        contents |= {f"{directory}/{path}": content for path, content in list_archive(name)}
     for destination, name in service.files.items():
-        contents[destination] = LooseFile(Path(name))
+        contents[destination] = SourceFile(name, 0, Path(name).stat().st_size)
     return contents
 
 

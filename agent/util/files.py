@@ -6,9 +6,8 @@ import io
 import os
 import stat
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
-from typing import IO
 
 from agent import ConfigError
 
@@ -38,13 +37,6 @@ def read_optional_text(path: Path) -> str | None:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def read_blocks(file: IO[bytes]) -> Iterator[bytes]:
-    """Yield the content of an open file in blocks, and close the file."""
-    with file:
-        while block := file.read(READ_BLOCK_BYTES):
-            yield block
-
-
 def hash_blocks(blocks: Iterable[bytes]) -> str:
     """Return the SHA-256 of the concatenated blocks in hexadecimal."""
     digest = hashlib.sha256()
@@ -55,8 +47,8 @@ def hash_blocks(blocks: Iterable[bytes]) -> str:
 
 def hash_file(path: Path) -> str:
     """Return the SHA-256 of a file in hexadecimal, or "" if the file cannot be read."""
-    with contextlib.suppress(OSError):
-        return hash_blocks(read_blocks(io.FileIO(path)))
+    with contextlib.suppress(OSError), io.FileIO(path) as file:
+        return hash_blocks(iter(lambda: file.read(READ_BLOCK_BYTES), b""))
     return ""
 
 

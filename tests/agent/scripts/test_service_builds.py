@@ -75,6 +75,13 @@ def test_large_program_is_whole_and_executable_and_has_no_third_copy(node):
     assert find_restore_command(node.paths, "/opt/app/server") is None
 
 
+def test_files_of_any_size_and_name_arrive_unchanged(node):
+    draw = random.Random(1)
+    sizes = {"empty": 0, "Größe/日本 語.txt": 7, "one block": MB // 4, "z": MB + 1}
+    node.install({name: draw.randbytes(size) for name, size in sizes.items()})
+    assert describe_tree(node.app) == describe_tree(node.directory / "dist")
+
+
 def test_modes_and_empty_directories_are_not_taken_from_the_source(node):
     write_tree(node.directory / "dist", {"run": "#!/bin/sh\n", "worker": "exec php\n", "tmp": None})
     (node.directory / "dist/worker").chmod(0o700)
