@@ -12,7 +12,7 @@ import sys
 import time
 
 from deploy.lab import container, rootfs
-from deploy.lab.mounts import mount_overlay
+from deploy.lab.mounts import mount_lab_memory, mount_overlay
 from deploy.lab.network import NAME_PREFIX
 from deploy.lab.process import run_checked
 from deploy.release.edit import build_agent
@@ -111,6 +111,7 @@ class Machine:
 
     def __init__(self, suite, agent_functions=""):
         self.container = container.Container(NAME, f"{NAME_PREFIX}{NAME}")
+        mount_lab_memory()
         mount_overlay(rootfs.get_cache_path(suite), self.container.directory)
         files = loader.render_node_files(20, 80, "http://203.0.113.10", NODES)
         ours = ("active", "wanted", "started@", "forget-stop@", "generators", "stop.sh")

@@ -16,7 +16,7 @@ from deploy import CommandError
 from deploy.cluster.settings import load_settings
 from deploy.lab import LAB_STATE_DIR, container, network, node, packages, rootfs
 from deploy.lab.disk import SHARED_DIR
-from deploy.lab.mounts import mount_overlay
+from deploy.lab.mounts import mount_lab_memory, mount_overlay
 from deploy.lab.process import run_checked
 from deploy.lab.state import require_lab
 from deploy.operations.lab import bring_up_lab, resolve_lab_config
@@ -128,6 +128,7 @@ class ClusterSite(Site):
 
     def boot(self):
         """Boot the nodes, which then install the service by themselves."""
+        mount_lab_memory()
         mount_small_disk(self.disk)
         bring_up_lab(resolve_lab_config(self.lab.config, suite=self.lab.suite))
         self.nodes = {node.get_container(member): member for member in require_lab().plan.nodes}
