@@ -9,8 +9,7 @@ from agent.installer.parts import PART_BYTES
 
 PRIVATE_KEY_PATTERN = re.compile(
     rb"-----BEGIN [A-Z0-9 ]{0,20}PRIVATE KEY(?: BLOCK)?-----(?:\s|\\[rn])"
-    rb"""(?:[\s"'+,]|\\[rn])*"""  # Source code may have a string for each line.
-    rb"(?:[\w-]+: [^\n\\]*(?:\n|\\[rn])(?:\s|\\[rn])*)*"  # An encrypted key has header lines.
+    rb"(?s:(?!-----END).){0,500}?"  # Header lines or the syntax of source code may come first.
     rb"(?:[A-Za-z0-9+/]|\\/){40}"
 )
 """Matches a PEM, OpenSSH or OpenPGP key, also in a JSON string, but not a manual's placeholder."""

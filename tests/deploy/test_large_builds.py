@@ -241,11 +241,16 @@ def test_private_key_gets_one_warning(run_cli, options):
     assert_names(warning, "dist/tls.key", "/etc/credstore")
 
 
-def test_private_key_in_source_code_gets_a_warning(run_cli):
-    code = f'KEY = ("-----BEGIN PRIVATE KEY-----\\n" +\n    "{"Ab0/" * 16}\\n")'
-    write_project({"dist/site-packages/billing/tls.py": code})
+@pytest.mark.parametrize(
+    "line_break",
+    ['\\n" +\n    "', '\\n" .\n"', '\\n"\n    b"', "\\n\\\n", "\n# "],
+    ids=["Java", "PHP", "Python bytes", "properties", "comment"],
+)
+def test_private_key_in_source_code_gets_a_warning(run_cli, line_break):
+    code = line_break.join(["-----BEGIN PRIVATE KEY-----", "Ab0/" * 16, "-----END PRIVATE KEY"])
+    write_project({"dist/site-packages/billing/tls.txt": code})
     (warning,) = list_warnings(run_cli)
-    assert_names(warning, "billing/tls.py", "/etc/credstore")
+    assert_names(warning, "billing/tls.txt", "/etc/credstore")
 
 
 def test_libraries_and_samples_get_no_warning(run_cli):
