@@ -7,7 +7,7 @@ from collections import Counter
 from pathlib import Path
 
 from agent.installer.files import FILES_STATE_FILE
-from agent.installer.sources import Link, OperatorFiles
+from agent.installer.sources import OperatorFiles, SourceFile
 from agent.installer.state_files import load_state_file
 from agent.util.free_space import validate_free_space
 
@@ -24,24 +24,28 @@ def validate_room_for_files(root: Path, contents: OperatorFiles) -> None:
 
     @functools.cache
     def find_mount_point(directory: str) -> str:
-        if directory == "/" or os.path.ismount(os.path.realpath(f"{root}{directory}")):
+        directory = os.path.realpath(directory)
+        if os.path.ismount(directory):
             return directory
         return find_mount_point(os.path.dirname(directory))  # noqa: PTH120 - This is faster.
 
     def find_file_system(destination: str) -> str:
-        return find_mount_point(destination.rpartition("/")[0] or "/")
+        return find_mount_point(f"{root}{destination}".rpartition("/")[0])
 
     growth_bytes: Counter[str] = Counter()
     for destination, content in contents.items():
-        if not isinstance(content, Link):
+        if isinstance(content, SourceFile):
             growth_bytes[find_file_system(destination)] += round_up_to_blocks(content.size_bytes)
-    # A file's old content stays until the new one is complete.
     staging_bytes: Counter[str] = Counter()
     for destination in load_state_file(root, FILES_STATE_FILE):
         with contextlib.suppress(OSError):
-            size_bytes = round_up_to_blocks(os.lstat(f"{root}{destination}").st_size)
+            size_bytes = os.lstat(f"{root}{destination}").st_size
             mount_point = find_file_system(destination)
-            growth_bytes[mount_point] -= size_bytes
-            staging_bytes[mount_point] = max(staging_bytes[mount_point], size_bytes)
+            growth_bytes[mount_point] -= round_up_to_blocks(size_bytes)
+            # A changed file's old content stays until the new one is complete. A file of the same
+            # size is probably unchanged, and must not keep a version off a full disk.
+            new_file = contents.get(destination)
+            if isinstance(new_file, SourceFile) and new_file.size_bytes != size_bytes:
+                staging_bytes[mount_point] = max(staging_bytes[mount_point], size_bytes)
     for mount_point, size_bytes in growth_bytes.items():
-        validate_free_space(root / mount_point.lstrip("/"), size_bytes + staging_bytes[mount_point])
+        validate_free_space(Path(mount_point), size_bytes + staging_bytes[mount_point])

@@ -90,7 +90,9 @@ def test_modes_and_empty_directories_are_not_taken_from_the_source(node):
     assert modes == {"run": 0o755, "worker": 0o644}
 
 
-@pytest.mark.parametrize(("old_mb", "new_mb", "fits"), [(0, 3, 1), (0, 5, 0), (3, 3, 1), (3, 5, 0)])
+@pytest.mark.parametrize(
+    ("old_mb", "new_mb", "fits"), [(0, 3, 1), (0, 5, 0), (2, 3, 1), (3, 3, 1), (3, 5, 0)]
+)
 def test_version_without_room_is_refused_before_any_change(node, monkeypatch, old_mb, new_mb, fits):
     node.install({"app.jar": b"1" * old_mb * MB, "lib/a.js": "old", "link": "-> lib"})
     before = describe_tree(node.app)
@@ -104,6 +106,28 @@ def test_version_without_room_is_refused_before_any_change(node, monkeypatch, ol
     with raises_refusal("no_room", "4 MB"):
         node.install(new_files)
     assert describe_tree(node.app) == before
+
+
+def test_full_file_system_refuses_no_version_that_leaves_its_files_unchanged(node, monkeypatch):
+    node.install({"app.jar": b"1" * MB})
+    before = describe_tree(node.app)
+    nothing_free = os.statvfs_result((4096, 4096, 9999, 0, 0, 0, 0, 0, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda _: nothing_free)
+    node.install({})
+    assert describe_tree(node.app) == before
+
+
+def test_room_counts_on_the_file_system_that_a_link_leads_to(node, monkeypatch):
+    write_tree(node.root, {"data/app": None, "opt/app": "-> ../data/app"})
+    free_blocks = {node.root / "data": 1024}
+    monkeypatch.setattr(os.path, "ismount", lambda path: Path(path) in (Path("/"), *free_blocks))
+    monkeypatch.setattr(
+        os,
+        "statvfs",
+        lambda path: os.statvfs_result((4096, 4096, 9999, free_blocks.get(path, 0), *[0] * 6)),
+    )
+    node.install({"app.jar": b"1" * MB})
+    assert (node.root / "data/app/app.jar").stat().st_size == MB
 
 
 @pytest.mark.parametrize("new_target", [None, "other"])
