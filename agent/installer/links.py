@@ -43,7 +43,7 @@ def install_links(root: Path, links: Mapping[str, Link]) -> None:
         target = Path(os.path.normpath(directory / link.target)).resolve()
         # On this node, one of the directories may be the operator's link to another place.
         targets[destination] = os.path.relpath(target, directory.resolve())
-        entries = [LINK_TARGET_PREFIX + targets[destination], hash_file(target), ""]
+        entries = [LINK_TARGET_PREFIX + targets[destination], hash_file(target)]
         records[LINK_PATH_PREFIX + destination] = entries
     record_destinations(root, records.items())
     for destination, path in paths.items():
