@@ -85,6 +85,7 @@ TRANSIENT_ERROR_CODES = frozenset(
         "AnotherOperationInProgress",
         "Canceled",
         "ContainerNotFound",  # The container appears a while after the website is enabled.
+        "InvalidBlockList",  # A simultaneous upload of the same blob has discarded our blocks.
         "NicReservedForAnotherVm",  # Azure answers with this 400 error for three minutes.
         "OperationPreempted",
         "ResourceGroupNotFound",  # A new resource group takes time to propagate.

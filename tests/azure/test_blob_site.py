@@ -142,6 +142,19 @@ def test_large_file_is_uploaded_once_and_reports_its_progress(site):
     assert {(2 << 20, total_bytes), (total_bytes, total_bytes)} <= set(reports)
 
 
+def test_upload_succeeds_if_a_colleague_finishes_the_same_file_first(site):
+    account = open_blob_site(site)
+    name = "bootstrap/application/5f3a9c01/billing.jar"
+    data = os.urandom(2 << 20)
+
+    def upload_as_colleague(*_progress):
+        if name not in account.list_checksums():
+            account.write(name, data)
+
+    account.write(name, data, upload_as_colleague)
+    assert account.read(name, len(data)).data == data
+
+
 def test_name_that_azure_would_shorten_is_refused(site):
     with raises_naming(CommandError, "notes."):
         open_blob_site(site).write("bootstrap/application/5f3a9c01/notes.", b"text")
