@@ -9,6 +9,7 @@ import pytest
 from deploy.cluster.nodes_info import read_nodes
 from deploy.cluster.settings import load_settings
 from deploy.lab import LOAD_BALANCER_IP, WEB_SITE_IP, cloud_services, disk, rootfs
+from deploy.lab.mounts import mount_lab_memory
 from deploy.lab.node import build_exec_command, get_container
 from deploy.lab.packages import CACHE_BIND_OPTION
 from deploy.lab.state import Lab, build_lab_plan, save_endpoints, save_lab
@@ -39,6 +40,7 @@ def create_network(project):
     nodes = read_nodes(project / "nodes_info.json")
     plan = build_lab_plan(nodes, **{name: getattr(settings, name) for name in names})
     lab = Lab(plan, suite=choose_suite(settings.image), bare=True)
+    mount_lab_memory()
     lab_operations.provide_service_packages(lab, settings.service)
     save_lab(lab)
     lab_operations.ensure_network(lab)
