@@ -21,7 +21,7 @@ from agent.protocol.context import ClusterContext
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
 from agent.runtime.takeover import add_takeover_blocker
-from agent.service.records import linked_units
+from agent.service.records import linked_units, list_pause_files
 from agent.service.status import ServiceState
 from agent.service.systemd import DISK_UNIT
 from agent.util.commands import run_command
@@ -32,7 +32,6 @@ from agent.util.systemd_queue import SYSTEMD_QUEUE
 
 DISK_REFRESH_SECONDS = 60
 DISK_CHECK_TIMEOUT_SECONDS = 90
-PAUSED_FOR_MOVE_PATTERN = "paused-for-*"  # agent/disk/service_pause.py writes these files.
 
 
 def lower_first_letter(text: str) -> str:
@@ -103,7 +102,7 @@ class SharedDiskFeature(Feature):
         """Yield the findings that `disk.py` has saved, and whether it has stopped the service."""
         yield from self.read_findings()
         is_stopped = result.state.has_role and result.state.node_outage
-        if is_stopped and any(self.paths.config_dir.glob(PAUSED_FOR_MOVE_PATTERN)):
+        if is_stopped and list_pause_files(self.paths):
             yield NodeWarning(
                 "disk_copy_unfinished",
                 "the service is stopped while disk.py moves a directory onto or off the disk",

@@ -8,7 +8,7 @@ from agent.application.setup_result import find_setup_problem
 from agent.protocol.context import ClusterContext
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import FitnessCheck
-from agent.service.records import find_unguarded_unit, known_units, linked_units
+from agent.service.records import find_unguarded_unit, known_units, linked_units, list_pause_files
 from agent.service.status import ManagedUnit
 from agent.util.background import BackgroundWorker
 from agent.util.files import read_optional_text, write_atomic
@@ -105,6 +105,9 @@ class ServiceReadinessFeature(FitnessCheck):
 
         forget-stop@.service removes a unit that is started again. A switchover to this node
         clears the list, unless the node is active already.
+
+        A stop by disk.py ends with the active role. It would rank this node behind all others,
+        although no other node has the data after a crash in the middle of a move.
         """
         context = result.context
         release = self.node.release
@@ -122,6 +125,13 @@ class ServiceReadinessFeature(FitnessCheck):
         names = service.select_stops_to_record(saved_names, has_role=has_role)
         if is_new_switchover and not has_role:
             names = []
+        pause_files = [] if has_role else list_pause_files(self.paths)
+        for file in pause_files:
+            paused_units = (read_optional_text(file) or "").split()
+            names = [name for name in names if name not in paused_units]
         if names != saved_names or (names and is_new_switchover):
             text = " ".join([str(switchover_until), *names]) if names else ""
             write_atomic(self.paths.manually_stopped_units, text, sync=True)
+        # The next promotion starts these units. If disk.py did so too, it could undo a later stop.
+        for file in pause_files:
+            file.unlink(missing_ok=True)

@@ -149,3 +149,18 @@ def test_node_says_that_disk_program_has_stopped_the_service(world):
     world.systemd.stop_requested_at["shop.service"] = 2
     world.run()
     assert "disk_copy_unfinished" in [each["code"] for each in world.read_status()["warnings"]]
+    assert loader.read_service_record(world.paths).manually_stopped_units == ("shop.service",)
+
+
+@pytest.mark.parametrize("own_stops", [(), ("mail.service",)], ids=["none", "another unit"])
+def test_only_the_operators_own_stops_outlast_a_crash_during_a_move(world, own_stops):
+    world.set_peer_active("node2")
+    world.take_offline("node3")
+    world.join_unit("shop.service")
+    world.join_unit("mail.service")
+    pause_file = world.paths.config_dir / f"{PAUSED_PREFIX}var-lib-shop"
+    pause_file.write_text("shop.service")
+    world.paths.manually_stopped_units.write_text(" ".join(["0", "shop.service", *own_stops]))
+    world.run()
+    assert loader.read_service_record(world.paths).manually_stopped_units == own_stops
+    assert not pause_file.exists(), "disk.py would undo a stop right after the next promotion"

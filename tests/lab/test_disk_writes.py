@@ -70,6 +70,13 @@ systemctl daemon-reload
 systemctl enable records.service
 """
 BIND_LINE = f"{DISK} bind {RECORDS}\n"
+SLOW_COPY = f"""
+mkdir /opt/slow
+printf '#!/bin/sh\\ntouch /run/copying\\nexec sleep 600\\n' > /opt/slow/cp
+chmod +x /opt/slow/cp
+systemd-run --setenv=PATH=/opt/slow:$PATH {DISK} copy {RECORDS}
+"""
+"""Begins a move to the shared disk that takes minutes, as that of a real database does."""
 POSTINST = f"echo upgraded > {RECORDS}/from-package"
 REINSTALL = "apt-get update && apt-get install --yes --reinstall netbase"
 APACHE_URL = f"http://{LOAD_BALANCER_IP}/save.php"
@@ -191,6 +198,19 @@ def test_cluster_without_covers_upgrades_and_goes_back_without_losing_data(tmp_p
             cluster.power_off("node1")
             assert clients.assert_nothing_lost() != "node1"
         print(f"{len(clients.confirmed)} confirmed writes, none lost")
+
+
+@with_no_lab
+def test_service_returns_with_its_node_after_power_cut_during_long_copy(tmp_path):
+    with boot_with_setup(tmp_path, SETUP, *OPTIONS) as cluster:
+        clients = Clients(cluster)
+        with clients.writing(SERVICE_URL):
+            run_script(cluster, "node1", SLOW_COPY)
+            is_noticed = "test -e /run/copying && grep records /etc/bootstrap/stopped"
+            cluster.wait_for("the stop", partial(succeeds, cluster, "node1", is_noticed))
+            cluster.power_off("node1")
+            cluster.power_on("node1")
+            clients.assert_nothing_lost()
 
 
 class RandomOperator:
