@@ -1,7 +1,8 @@
 """Stop the service while a command moves one of its directories, and start it again afterwards.
 
 The names of the stopped units are saved in a file, so they also start again if the command is
-killed or the node reboots.
+killed. If the node reboots or loses the active role, the agent deletes that file, and the next
+promotion starts the units.
 """
 
 import contextlib
@@ -108,10 +109,7 @@ def resume_service(directory: Path) -> None:
 
 
 def resume_after_killed_commands() -> None:
-    """Start the service again if a command stopped it to move a directory, and was then killed.
-
-    This runs periodically, so it also ends the outage after a reboot in the middle of a move.
-    """
+    """Start the service again if a command stopped it to move a directory, and was then killed."""
     if not list_directories_pausing_service():
         return
     # If the lock is taken, do nothing: the command is still alive, and will start the service.

@@ -106,8 +106,9 @@ class ServiceReadinessFeature(FitnessCheck):
         forget-stop@.service removes a unit that is started again. A switchover to this node
         clears the list, unless the node is active already.
 
-        A stop by disk.py ends with the active role. It would rank this node behind all others,
-        although no other node has the data after a crash in the middle of a move.
+        A stop by disk.py ends with the active role, so a passive node also deletes its pause files.
+        That stop would rank this node behind all others, although no other node has the data after
+        a crash in the middle of a move.
         """
         context = result.context
         release = self.node.release
