@@ -536,11 +536,13 @@ class BootedLab:
         message += f"; active nodes: {self.list_role_holders(since)}"
         assert gap_seconds < bound_seconds, f"{message}\n{self.format_diagnostics()}"
 
+    def has_enough_samples(self):
+        return len(self.sampler.get_node_samples()) > 10 * self.count
+
     def assert_never_two(self):
         """Assert that the sampler never saw two active nodes at the same time."""
-        samples = self.sampler.get_node_samples()
-        assert len(samples) > 10 * self.count, "the sampler did not sample"
-        violations = describe_double_active(samples)
+        assert self.has_enough_samples(), "the sampler did not sample"
+        violations = describe_double_active(self.sampler.get_node_samples())
         assert not violations, "\n".join([*violations, self.format_diagnostics()])
 
     def format_diagnostics(self):

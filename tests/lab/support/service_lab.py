@@ -71,6 +71,7 @@ class ServiceLab(BootedLab):
                 self.set_patch_window()
             self.fail_back()
             yield self
+            self.wait_for("enough samples of a short test", self.has_enough_samples)
         finally:
             self.stop_sampling()
         self.assert_never_two()
