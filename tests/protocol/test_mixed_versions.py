@@ -36,6 +36,7 @@ from tests.protocol.support.recent_releases import (
     Agent013,
     Agent0131,
     Agent0132,
+    Agent0133,
     PreviousAgent,
 )
 from tests.protocol.support.releases import make_release
@@ -49,6 +50,7 @@ RECENT_RELEASES = (
     Agent013,
     Agent0131,
     Agent0132,
+    Agent0133,
     PreviousAgent,
 )
 RELEASES = pytest.mark.parametrize(
@@ -186,6 +188,8 @@ def simulate_mixed_cluster(seed, seconds, agent=AGENT, release=Agent02, stop_sec
         (Agent0131, 10),
         (Agent0132, 0),
         (Agent0132, 10),
+        (Agent0133, 0),
+        (Agent0133, 10),
         (PreviousAgent, 0),
         (PreviousAgent, 10),
     ],
