@@ -19,6 +19,7 @@ set_up() {
     trap 'exit 130' INT
     trap 'exit 143' TERM HUP
     if [ "$(id -u)" = 0 ]; then
+        restore_proxy_variables
         install_packages "$@"
     fi
     if ! python3 -c 'import sys; sys.exit(sys.version_info < (3, 10))'; then
@@ -47,6 +48,17 @@ can_use_sudo() {
     fi
 }
 
+# Export the proxy variables that sudo has removed. deploy/lab/proxy.py says why they are read from sudo's process.
+restore_proxy_variables() {
+    [ "$(cat "/proc/$PPID/comm" 2>/dev/null)" = sudo ] || return 0
+    for name in http_proxy https_proxy no_proxy; do
+        value=$(sed -zn "s/^$name=//p" "/proc/$PPID/environ" 2>/dev/null | tr -d '\0')
+        if [ "$value" ] && ! printenv "$name" >/dev/null; then
+            export "$name=$value"
+        fi
+    done
+}
+
 # Usage: install_packages DEBIAN_PACKAGE...
 install_packages() {
     missing=
@@ -58,7 +70,9 @@ install_packages() {
     if [ -n "$missing" ]; then
         echo "Installing missing packages:$missing"
         export DEBIAN_FRONTEND=noninteractive
-        apt-get -qq -o DPkg::Lock::Timeout=120 update
+        if ! apt-get -qq -o DPkg::Lock::Timeout=120 update; then
+            echo "Not all APT repositories could be read. The others may have these packages." >&2
+        fi
         # shellcheck disable=SC2086 # Each package is one word.
         apt-get -qq -o DPkg::Lock::Timeout=120 install -y --no-install-recommends $missing
     fi

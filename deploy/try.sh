@@ -7,6 +7,11 @@ set -eu
 CDPATH="" cd -- "$(dirname "$0")/.."
 . deploy/setup.sh
 
+if ! command -v apt-get >/dev/null; then
+    echo "The lab needs Debian 12, Ubuntu 22.04 or a newer release, but this computer has no apt-get." \
+        "Run try.sh in a virtual machine with one of these systems." >&2
+    exit 2
+fi
 become_root deploy/try.sh
 if [ "$(id -u)" != 0 ]; then
     echo "try.sh needs root privileges to create the lab's network and nodes. Run: sudo sh deploy/try.sh" >&2

@@ -186,7 +186,7 @@ def _print_suggested_commands(lab: Lab) -> None:
     program = get_program_command()
     url = cloud_services.build_endpoints(lab.plan)["load_balancer"]
     if url.startswith("http:"):
-        curl = f"curl -i {url}/"
+        curl = f"curl -i --noproxy '*' {url}/"
         if lab.plan.settings.frontend == "internal":
             # An internal load balancer is reachable only from the nodes' network.
             curl = f"{program} shell {lab.plan.nodes[-1].name} -- {curl}"

@@ -9,6 +9,7 @@ import click
 from deploy import CommandError
 from deploy.cli.cluster_selection import cluster_option
 from deploy.cli.options import DURATION_TYPE
+from deploy.lab.state import require_root_and_tools
 from deploy.operations.logs import print_logs
 from deploy.operations.node_access import (
     EXIT_SSH_FAILED,
@@ -41,6 +42,8 @@ def shell_command(selector: str, command: tuple[str, ...], state_dir: Path) -> N
     is_single = len(names) == 1
     if not is_single and not command:
         raise CommandError("`shell all` needs a command, as in `shell all -- uptime`.")
+    if access.is_lab:
+        require_root_and_tools()  # The rerun under sudo would repeat any earlier output.
     use_terminal = is_single and sys.stdin.isatty() and sys.stdout.isatty()
     exit_codes = []
     for name in names:

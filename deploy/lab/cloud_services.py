@@ -8,6 +8,7 @@ import sys
 import time
 from http import HTTPStatus
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from deploy import CommandError
 from deploy.cluster.plan import Plan
@@ -24,7 +25,7 @@ from deploy.lab import (
 )
 from deploy.lab.container import Container
 from deploy.lab.mounts import mount_overlay
-from deploy.lab.network import FABRIC_NAMESPACE
+from deploy.lab.network import FABRIC_NAMESPACE, describe_foreign_route
 from deploy.release import publish
 from deploy.status.fetch import fetch_url
 from deploy.util.files import write_atomically
@@ -121,6 +122,8 @@ def _wait_for_http(container_name: str, url: str, deadline: float) -> None:
     """Poll `url` until it returns status 200, or raise `CommandError` at the monotonic deadline."""
     while (response := fetch_url(url)).status_code != HTTPStatus.OK:
         if time.monotonic() > deadline:
+            if message := describe_foreign_route(str(urlsplit(url).hostname)):
+                raise CommandError(message)
             log = Container(container_name, FABRIC_NAMESPACE).directory / "console.log"
             log_tail = process.read_log_tail(log)
             raise CommandError(

@@ -13,6 +13,7 @@ from deploy import CommandError
 from deploy.lab import LAB_CACHE_DIR, WEB_SITE_IP, rootfs
 from deploy.lab.cloud_services import LAB_SITE_DIR
 from deploy.lab.process import run_checked
+from deploy.lab.proxy import build_download_environment
 from deploy.util.files import ensure_directory, write_atomically
 
 APT_TIMEOUT_SECONDS = 600
@@ -63,20 +64,26 @@ def download_packages(root: Path, names: Sequence[str], directory: Path) -> None
         "Debug::NoLocking": "true",
     }
     apt = ["apt-get", "--yes", *(f"--option={name}={value}" for name, value in options.items())]
-    try:
-        run_checked([*apt, "update", "--error-on=any"], timeout_seconds=APT_TIMEOUT_SECONDS)
-        run_checked(
-            [*apt, "install", "--download-only", "--", *names], timeout_seconds=APT_TIMEOUT_SECONDS
-        )
-    except CommandError as error:
-        # apt-get starts its error lines with "E: ".
-        apt_error = str(error).partition("E: ")[2].partition("\n")[0]
-        raise CommandError(
-            f"Could not download the packages {', '.join(names)}: {apt_error or error}"
-        ) from None
+    # A dead repository matters only if a package is missing afterwards.
+    update_error = try_apt_command([*apt, "update", "--error-on=any"])
+    if error := try_apt_command([*apt, "install", "--download-only", "--", *names]):
+        if update_error:
+            error += f" (`apt-get update` has failed too: {update_error})"
+        raise CommandError(f"Could not download the packages {', '.join(names)}: {error}")
     shutil.rmtree(directory / "lists")
     entries = [build_index_entry(package) for package in sorted(directory.glob("*.deb"))]
     write_atomically(directory / "Packages", "\n".join(entries).encode())
+
+
+def try_apt_command(command: Sequence[str]) -> str | None:
+    """Run apt-get, and return its first error message, or None if it has succeeded."""
+    environment = build_download_environment()
+    try:
+        run_checked(command, timeout_seconds=APT_TIMEOUT_SECONDS, environment=environment)
+    except CommandError as error:
+        # apt-get starts its error lines with "E: ".
+        return str(error).partition("E: ")[2].partition("\n")[0] or str(error)
+    return None
 
 
 def build_index_entry(package: Path) -> str:

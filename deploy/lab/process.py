@@ -9,7 +9,7 @@ import errno
 import os
 import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from deploy import PROJECT_NAME, CommandError
@@ -27,6 +27,7 @@ def run_checked(
     stdin_text: str | None = None,
     timeout_seconds: float = 20,
     cgroup: str = "",
+    environment: Mapping[str, str] | None = None,
 ) -> str:
     """Run a command and return its standard output. Raise `CommandError` on failure or timeout.
 
@@ -40,6 +41,7 @@ def run_checked(
         result = subprocess.run(
             command,
             input=stdin_text,
+            env=environment,
             capture_output=True,
             encoding="utf-8",
             errors="replace",

@@ -15,6 +15,7 @@ from deploy import CommandError
 from deploy.lab import LAB_CACHE_DIR
 from deploy.lab.mounts import unmount_and_remove
 from deploy.lab.process import read_log_tail, run_checked
+from deploy.lab.proxy import COPY_APT_PROXY_HOOK, build_download_environment
 from deploy.util.files import ensure_directory
 
 DEBIAN_SUITES = ("bookworm", "trixie")
@@ -142,6 +143,9 @@ CUSTOMIZE_HOOKS = (
     REPACK_LIBC_HOOK,
 )
 
+UPDATE_HOOK = "APT_CONFIG=$MMDEBSTRAP_APT_CONFIG apt-get update || true"
+"""Replaces mmdebstrap's own update, which fails even for a repository that no package needs."""
+
 BUILD_TIMEOUT_SECONDS = 3600  # A build takes about a minute on an idle host.
 CACHE_RETENTION_SECONDS = 7 * 24 * 3600
 
@@ -222,6 +226,9 @@ def run_mmdebstrap(
         f"--logfile={log}",
         '--aptopt=APT::Install-Recommends "false"',
         f"--include={','.join(packages)}",
+        f"--setup-hook={COPY_APT_PROXY_HOOK}",
+        f"--setup-hook={UPDATE_HOOK}",
+        "--skip=update",
         *options,
         suite,
         str(directory),
@@ -233,6 +240,7 @@ def run_mmdebstrap(
             stdin_text=render_apt_sources(suite),
             timeout_seconds=BUILD_TIMEOUT_SECONDS,
             cgroup="rootfs",
+            environment=build_download_environment(),
         )
     except CommandError as error:
         details = read_log_tail(log) or str(error)

@@ -165,7 +165,8 @@ def parse_haproxy_stats(stats: FetchResult) -> dict[str, str]:
     """
     if stats.status_code != HTTPStatus.OK:
         return {}
-    lines = stats.body.decode("utf-8", "replace").removeprefix("# ").splitlines()
+    body = stats.body.replace(b"\0", b"?")  # The `csv` of Python 3.10 refuses a NUL.
+    lines = body.decode("utf-8", "replace").removeprefix("# ").splitlines()
     return {
         row["svname"]: _format_backend_health(row)
         for row in csv.DictReader(lines)

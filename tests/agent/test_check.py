@@ -131,6 +131,7 @@ def test_check_command_reports_all_problems_at_once(node):
     fake_configtest(node, 1)
     node.serve_own_pages(Page())
     write_program(node.bin_dir / "systemd-analyze", ANALYZED)
+    write_program(node.bin_dir / "systemctl", "exit 0")  # This computer may have none.
     for peer in node.peers:
         node.serve_marker(peer, Page("", 403))
     before = node.snapshot_files()

@@ -16,6 +16,7 @@ from deploy.azure.blob_site import BlobSite, create_container_client
 from deploy.release.publish import find_outdated_files, upload_changed_files
 from tests.azure.support.block_rules import assert_follows_block_rules
 from tests.support.messages import raises_naming
+from tests.support.tool_cache import TOOL_CACHE_DIR
 
 ACCOUNT = "devstoreaccount1"
 KEY = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw=="
@@ -24,7 +25,7 @@ KEY = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr
 CREDENTIAL = AzureNamedKeyCredential(ACCOUNT, KEY)
 """A shared key stands in for the operator's token, which the SDK sends only over TLS."""
 
-AZURITE = Path.home() / ".cache/azure-active-passive-cluster/azurite/node_modules/.bin/azurite-blob"
+AZURITE = TOOL_CACHE_DIR / "azurite/node_modules/.bin/azurite-blob"
 
 
 @pytest.fixture(scope="module")

@@ -1,6 +1,9 @@
 """Test how `sh tests/run.sh --changed` finds the changed files."""
 
+import shutil
 import subprocess
+
+import pytest
 
 from tests.changed import changed
 
@@ -10,6 +13,7 @@ def run_git(folder, *words):
     subprocess.run(["git", *identity, "-C", str(folder), *words], check=True, capture_output=True)
 
 
+@pytest.mark.skipif(not shutil.which("git"), reason="needs the package git")
 def test_changed_files_are_listed_relative_to_main_branch(tmp_path):
     origin = tmp_path / "origin"
     clone = tmp_path / "clone"

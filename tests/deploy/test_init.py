@@ -1,6 +1,7 @@
 """Tests for `init`. tests/deploy/test_package.py runs it from an installed package."""
 
 import re
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -98,6 +99,7 @@ def test_image_and_paths_suit_release_that_computer_can_boot(monkeypatch, host, 
 
 
 @pytest.mark.parametrize("ignored", [None, "build\n", "build"])
+@pytest.mark.skipif(not shutil.which("git"), reason="needs the package git")
 def test_git_ignores_generated_secret_and_what_it_ignored_before(ignored):
     if ignored:
         Path(".gitignore").write_text(ignored)

@@ -458,7 +458,7 @@ REFUSED = {
     "no such public key": (["keys", "add", "his.pub"], ["his.pub"]),
     "remove unknown signer": (
         ["keys", "remove", "her.pub"],
-        ["her ", "/state"],
+        ["her ", "operator of /"],  # The message cuts off a long path.
     ),
     "remove last signer": (["keys", "remove", "state/operator_key.pub"], ["`keys add`"]),
 }

@@ -78,6 +78,17 @@ def test_local_cluster_refuses_ip_addresses_that_conflict_with_host_routes(check
     assert_names(output, "203.0.113.254", "203.0.113.128/25", "vpn")
 
 
+@with_no_lab
+def test_lab_names_a_vpn_whose_routing_table_comes_first(checkout):
+    script = f"""
+        ip route flush dev vpn
+        ip route add default dev vpn table 52
+        ip rule add pref 5270 table 52
+        {LAB} up
+    """
+    assert_names(run_with_vpn_routes(checkout, script, code=2), "203.0.113.10", "vpn", "ip rule")
+
+
 @pytest.mark.long
 @with_no_lab
 def test_local_cluster_starts_after_conflicting_ip_addresses_are_replaced(checkout):

@@ -5,11 +5,11 @@ import shutil
 import socket
 import subprocess
 from contextlib import contextmanager
-from pathlib import Path
 
 from deploy.lab import disk
+from tests.support.tool_cache import TOOL_CACHE_DIR
 
-TGT = Path.home() / ".cache/azure-active-passive-cluster/tgt"
+TGT = TOOL_CACHE_DIR / "tgt"
 """tests/run.sh only unpacks this package, because installing it would start a daemon."""
 
 

@@ -13,6 +13,7 @@ from agent.installer.description import CHECK_UNIT
 from tests.agent.support import loader
 from tests.docs.support.examples import find_unit_errors
 from tests.support.packaging import run_command
+from tests.support.systemd_analyze import skip_without_systemd_analyze
 
 CHECKOUT = Path(__file__).parents[3]
 SCRIPT = loader.render_node_files(20, 80, "", ())[loader.GENERATOR_PATH]
@@ -263,6 +264,7 @@ def test_cleanup_of_killed_unit_honors_exec_stop_overrides(node, drop_ins, expec
     ],
 )
 def test_early_boot_unit_causes_no_ordering_cycle_with_shared_disk(node, unit, settings, wanted_by):
+    skip_without_systemd_analyze()
     (node.units / "writer.service").write_text(WRITER)
     (node.units / unit).write_text(f"[Unit]\nPartOf=active.target\n{settings}\n")
     (node.units / "boot.target").write_text(f"[Unit]\nWants={unit} {wanted_by} local-fs.target\n")

@@ -20,6 +20,7 @@ from agent.update.render_files import (
 from deploy.cluster.settings import Settings
 from tests.agent.support import loader
 from tests.support.packaging import run_command
+from tests.support.systemd_analyze import skip_without_systemd_analyze
 from tests.support.unit_file import Unit
 
 SYSTEMD = Path(__file__).parents[3] / "systemd"
@@ -34,8 +35,7 @@ LAST_SECONDS = 0.05
 
 def run_systemd_analyze(*words, zone="UTC"):
     """Run `systemd-analyze` on the checkout's units, or skip the test if it is missing."""
-    if shutil.which("systemd-analyze") is None:
-        pytest.skip("needs the package systemd")
+    skip_without_systemd_analyze()
     env = os.environ | {"SYSTEMD_UNIT_PATH": f"{SYSTEMD}:", "LC_ALL": "C", "TZ": zone}
     command = ["systemd-analyze", *words]
     result = subprocess.run(command, check=False, capture_output=True, text=True, env=env)

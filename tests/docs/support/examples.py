@@ -2,11 +2,10 @@
 
 import os
 import re
-import shutil
 import subprocess
 from pathlib import Path
 
-import pytest
+from tests.support.systemd_analyze import skip_without_systemd_analyze
 
 DOCUMENTS = Path(__file__).parents[3] / "docs"
 SERVICE_PAGES = ("service.md", "production.md", "disk.md", "setup-scripts.md", "operate.md")
@@ -38,8 +37,7 @@ def extract_units() -> dict[str, str]:
 
 def find_unit_errors(name: str, directory: Path, *other_directories: Path) -> tuple[int, list[str]]:
     """Run `systemd-analyze verify`, and return its exit code and its messages about the unit."""
-    if shutil.which("systemd-analyze") is None:
-        pytest.skip("needs the package systemd")
+    skip_without_systemd_analyze()
     unit_path = "".join(f"{path}:" for path in (directory, *other_directories))
     env = os.environ | {"SYSTEMD_UNIT_PATH": unit_path, "LC_ALL": "C"}
     command = ["systemd-analyze", "verify", "--man=no", str(directory / name)]

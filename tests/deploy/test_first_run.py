@@ -1,0 +1,110 @@
+"""Test the README's two scripts and the lab's downloads on computers that differ from ours."""
+
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from deploy import CommandError
+from deploy.lab import packages
+from deploy.lab.proxy import COPY_APT_PROXY_HOOK
+from tests.support.messages import assert_names
+from tests.support.packaging import CHECKOUT
+
+PROXY = "http://user:pa$s=w0rd@127.0.0.1:9"
+PRINT_ENVIRONMENT = {
+    "script": ["sh", "-euc", ". deploy/setup.sh; restore_proxy_variables; env"],
+    "command": [
+        sys.executable,
+        "-c",
+        "from deploy.lab.proxy import build_download_environment as build\n"
+        "for entry in build().items(): print(*entry, sep='=')",
+    ],
+}
+APT_WITH_DEAD_REPOSITORY = """
+case $* in
+    *update*) echo "E: Failed to fetch dead.example" >&2; exit 100 ;;
+    *misspelled*) echo "E: Unable to locate package misspelled" >&2; exit 100 ;;
+esac
+echo apt-get "$@"
+"""
+
+
+def run_script(*command, **variables):
+    environment = os.environ | variables
+    return subprocess.run(
+        command, cwd=CHECKOUT, env=environment, capture_output=True, text=True, check=False
+    )
+
+
+@pytest.mark.parametrize("parent", ["sudo", "other"])
+@pytest.mark.parametrize("kind", PRINT_ENVIRONMENT)
+def test_only_the_proxy_is_taken_and_only_from_sudo(fake_program, kind, parent):
+    fake_program(parent, 'env -i PATH="$PATH" no_proxy=roots "$@"; exit $?')
+    result = run_script(parent, *PRINT_ENVIRONMENT[kind], http_proxy=PROXY, EDITOR="ed")
+    lines = result.stdout.splitlines()
+    assert (f"http_proxy={PROXY}" in lines) == (parent == "sudo")
+    assert "no_proxy=roots" in lines
+    assert "EDITOR=ed" not in lines
+
+
+def test_image_build_gets_apts_proxy_in_a_private_file(fake_program, tmp_path):
+    program = shutil.which("apt-config") or pytest.skip("needs apt")
+    lines = [f'Acquire::http::Proxy "{PROXY}";', 'Acquire::http::Proxy::mirror.example "DIRECT";']
+    (tmp_path / "host.conf").write_text("\n".join([*lines, 'Acquire::Retries "9";\n']))
+    fake_program("apt-config", f'{program} -c "{tmp_path}/host.conf" "$@"')
+    config = tmp_path / "image.conf"
+    config.touch()
+    run_script("sh", "-c", COPY_APT_PROXY_HOOK, MMDEBSTRAP_APT_CONFIG=str(config))
+    assert set(lines) <= set(config.read_text().splitlines())
+    assert "Retries" not in config.read_text()
+    assert config.stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.parametrize(("package", "code"), [("billing", 0), ("misspelled", 100)])
+def test_dead_repository_stops_no_installation(fake_program, package, code):
+    fake_program("apt-get", APT_WITH_DEAD_REPOSITORY)
+    result = run_script("sh", "-euc", f". deploy/setup.sh; install_packages {package}")
+    assert result.returncode == code
+    assert ("install -y" in result.stdout) == (code == 0)
+
+
+def test_lab_names_a_dead_repository_only_if_a_package_is_missing(fake_program, tmp_path):
+    fake_program("apt-get", APT_WITH_DEAD_REPOSITORY)
+    (tmp_path / "lists").mkdir()
+    packages.download_packages(tmp_path, ["billing"], tmp_path)
+    with pytest.raises(CommandError) as error:
+        packages.download_packages(tmp_path, ["misspelled"], tmp_path)
+    assert_names(error.value, "locate package misspelled", "dead.example")
+
+
+def run_as_user_with_programs(script, directory, programs):
+    """Run a script on a computer with few programs, until it would need more."""
+    scripts = dict.fromkeys(programs, "exit 0")
+    scripts["id"] = "echo 1000"
+    scripts["sudo"] = 'echo sudo "$@"; case $* in *true) exit 0 ;; esac; exit 77'
+    scripts["python3"] = "case $* in *ensurepip*) exit 0 ;; esac; echo python; exit 1"
+    for name, text in scripts.items():
+        (directory / name).write_text(f"#!/bin/sh\n{text}\n")
+        (directory / name).chmod(0o755)
+    for name in ("dirname", "echo", "xargs"):
+        (directory / name).symlink_to(shutil.which(name))
+    return run_script("/bin/sh", script, PATH=str(directory))
+
+
+def test_try_script_says_what_it_needs_before_it_asks_for_sudo(tmp_path):
+    result = run_as_user_with_programs("deploy/try.sh", tmp_path, [])
+    assert (result.returncode, result.stdout) == (2, "")
+    assert_names(result.stderr, "Debian", "Ubuntu")
+
+
+def test_quick_tests_call_no_sudo_for_optional_packages(tmp_path):
+    programs = ["apt-get", "ssh-keygen", "openssl"]
+    assert run_as_user_with_programs("tests/run.sh", tmp_path, programs).stdout == "python\n"
+
+
+def test_quick_tests_call_sudo_only_to_install_what_they_need(tmp_path):
+    result = run_as_user_with_programs("tests/run.sh", tmp_path, ["apt-get", "openssl"])
+    assert result.stdout.endswith("install_packages openssh-client\n")
