@@ -7,7 +7,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -64,6 +64,15 @@ from deploy.status.hints import format_hint, format_name_list
 from deploy.status.node_view import NodeView
 from deploy.util.checkout import CHECKOUT_DIR
 from deploy.util.environment import RootRequiredError
+
+UNPUBLISHED_KEY_WARNING = (
+    "warning: the new cluster key may not be published yet. Run `active-passive keys rotate` again."
+)
+UNFINISHED_ROTATION_WARNING = (
+    "warning: your service's files on the release web site could not be encrypted with the new"
+    " cluster key, so a new node cannot install them. To finish the rotation, run `active-passive"
+    f" publish --config {SETTINGS_FILE}` with the files that you last published."
+)
 
 EXIT_NOT_APPLIED = 1
 """The exit code if a reachable node does not apply the release in time."""
@@ -185,20 +194,29 @@ def publish_change(session: ClusterSession, edit: ReleaseEdit) -> Publication:
 
         # The release rotates the cluster key, so the application's files must be encrypted again.
         # Nodes keep the old key until all of them have the new one.
-        files = download_application_files(site, application, [cluster_key_file])
-        publication = announce_and_publish(
-            session, site, previous, release, key=key, folder=session.state_dir
-        )
-        encrypted_files = encrypt_application_files(files, application, cluster_key_file)
-        with show_upload_progress() as report:
+        with warn_if_interrupted(UNPUBLISHED_KEY_WARNING):
+            files = download_application_files(site, application, [cluster_key_file])
+            publication = announce_and_publish(
+                session, site, previous, release, key=key, folder=session.state_dir
+            )
+        with warn_if_interrupted(UNFINISHED_ROTATION_WARNING), show_upload_progress() as report:
+            encrypted_files = encrypt_application_files(files, application, cluster_key_file)
             upload_changed_files(site, encrypted_files, report)
         if not files:
-            session.echo(
-                "warning: your service's files on the release web site could not be encrypted"
-                " with the new cluster key. Upload them again with `publish --config"
-                f" {SETTINGS_FILE}`."
-            )
+            session.echo(UNFINISHED_ROTATION_WARNING)
         return publication
+
+
+@contextmanager
+def warn_if_interrupted(warning: str) -> Iterator[None]:
+    """Print a warning if an error or Ctrl-C ends the block."""
+    is_finished = False
+    try:
+        yield
+        is_finished = True
+    finally:
+        if not is_finished:
+            click.echo(warning, err=True)
 
 
 def require_latest_release(site: ReleaseSite, state_dir: Path, key: Path) -> SignedRelease:

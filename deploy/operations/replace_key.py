@@ -13,8 +13,6 @@ from enum import Enum
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import click
-
 from agent.config.release import Release
 from agent.protocol.marker import compute_key_id
 from deploy import PROJECT_NAME, CommandError
@@ -27,6 +25,7 @@ from deploy.operations.apply_release import (
     refresh_key_tag,
     require_latest_release,
     require_root_for_lab,
+    warn_if_interrupted,
 )
 from deploy.operations.node_access import (
     NodeAccess,
@@ -44,6 +43,10 @@ from deploy.state_dir import StateDir
 
 POLL_SECONDS = 2.0
 REPEAT_HINT = "run `active-passive keys replace` again"
+UNFINISHED_REPLACEMENT_WARNING = (
+    "warning: nodes may have the new cluster key, but no release uses it yet. They may be unable to"
+    f" decrypt the webhook's URL and your files until you {REPEAT_HINT}."
+)
 
 
 class NodeMilestone(str, Enum):
@@ -89,7 +92,7 @@ def replace_cluster_key(session: ClusterSession) -> KeyReplacement:
 
         # Every key makes the heartbeats larger, so only those that a node may depend on are kept.
         keys_in_use = [key for keys in keys_by_node.values() for key in keys[-1:]]
-        with warn_if_interrupted():
+        with warn_if_interrupted(UNFINISHED_REPLACEMENT_WARNING):
             names = call_nodes(
                 session.echo, access, answers, node_program.install_key, new_key, keys_in_use
             )
@@ -109,20 +112,6 @@ def replace_cluster_key(session: ClusterSession) -> KeyReplacement:
     session.echo(f"Removed the old cluster keys from {', '.join(finished)}.")
     refresh_key_tag(session)
     return KeyReplacement(release, list_problems(release, finished, progress))
-
-
-@contextmanager
-def warn_if_interrupted() -> Iterator[None]:
-    """Say how to go on if an error or Ctrl-C comes between the new key and its release."""
-    try:
-        yield
-    except BaseException:
-        click.echo(
-            "warning: nodes may have the new cluster key, but no release uses it yet. They may be"
-            f" unable to decrypt the webhook's URL and your files until you {REPEAT_HINT}.",
-            err=True,
-        )
-        raise
 
 
 def require_working_quorum(
