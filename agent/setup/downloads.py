@@ -4,6 +4,7 @@ Files that did not fit into the custom data come from the release web site, and 
 later versions. All must match the SHA-256 that `setup.sha256` lists.
 """
 
+import contextlib
 import hashlib
 import shutil
 import sys
@@ -15,6 +16,7 @@ from agent.config.decryption import decrypt_bytes
 from agent.config.keys import read_keys
 from agent.installer.description import EXIT_EXPLAINED, INSTALLER_NAME, PROBLEM_FILE_NAME
 from agent.installer.parts import PART_BYTES, get_whole_name, is_part
+from agent.setup.credentials import wait_for_first_release
 from agent.setup.state import (
     VERSION_HASH_CHARS,
     SetupError,
@@ -108,6 +110,10 @@ def download_file(paths: SetupPaths, site_url: str, name: str, sha256: str) -> N
 
     A rollout soon gives up on a reported failure, so the download is first retried here.
     """
+    if INSTALLER_NAME in read_checksums(paths.setup_checksums) and not read_version(paths):
+        # A `[service]` has no unencrypted copy, unless a command up to 0.14.0 has left one.
+        with contextlib.suppress(RefusalError):
+            wait_for_first_release(paths)
     for pause_seconds in (*DOWNLOAD_PAUSES_SECONDS, None):
         for version in list_source_versions(paths):
             exit_code = download_from_version(paths, site_url, name, sha256, version)

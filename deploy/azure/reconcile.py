@@ -512,7 +512,7 @@ def enable_static_website(cluster: AzureCluster) -> None:
 def plan_setup_change(cluster: AzureCluster) -> Change:
     """Return a change that lists the service's setup files which need to be uploaded."""
     outdated = find_outdated_files(cluster.get_hosted_setup_files(), cluster.served_digests)
-    return Change(Action.UPLOAD if outdated else Action.LEAVE, describe_site_paths(outdated))
+    return Change(Action.UPLOAD if outdated else Action.LEAVE, tuple(outdated))
 
 
 def upload_setup_files(cluster: AzureCluster) -> None:

@@ -14,7 +14,7 @@ from agent.config.release import Release
 from deploy import CommandError
 from deploy.cli.cluster_selection import get_state_root
 from deploy.cli.options import PATH_TYPE, key_option, setting_options
-from deploy.cloud_init import find_omitted_setup_files, render_user_data
+from deploy.cloud_init import embeds_setup_files, find_public_setup_files, render_user_data
 from deploy.cluster.plan import build_plan
 from deploy.cluster.settings import LOADER_CONF_SETTINGS, Settings, load_settings
 from deploy.operations.new_node import open_cluster_for_node
@@ -123,8 +123,9 @@ def user_data_command(
             write_json(state.nodes_file, nodes, directory_mode=0o700)
     if key_file is None:
         click.echo(f"The user data contains the cluster key from {state.key_file}.", err=True)
-    if omitted_paths := find_omitted_setup_files([user_data], setup_files):
-        click.echo(describe_omitted_files(settings, omitted_paths, bootstrap_url), err=True)
+    if setup_files and not embeds_setup_files(user_data):
+        public_paths = find_public_setup_files([user_data], setup_files)
+        click.echo(describe_omitted_files(settings, public_paths, bootstrap_url), err=True)
     # Write bytes, because Windows would translate the line endings of text.
     click.echo(user_data.encode(), nl=False)
 

@@ -85,7 +85,6 @@ def test_template_and_azure_up_carry_a_large_build(network, operator):
     assert finished.isdisjoint(request.path for request in list_uploads()[earlier_count:])
     # The client's timeout of 10 s covers the sending of a whole request.
     assert max(len(request.data) for request in list_uploads()) * 8 / 2e6 < 5
-    assert "ledger.zip" in output
     assert "-ledger.zip" not in output
     for name in ("node1", "node2", "node3"):
         boot_vm(network, operator, name)
@@ -99,12 +98,11 @@ def test_template_and_azure_up_carry_a_large_build(network, operator):
     boot_vm(network, operator, "node2")
     assert_node_installs(network.nodes["node2"], tree, is_first_boot=True)
 
-    # node3 is slow to boot, and still needs the files that its custom data lists.
+    # node3 is slow to boot, so it skips the files that its custom data lists.
     new_tree = add_large_build(ann.project, seed=2)
     ann.type("active-passive azure up --yes")
     assert_node_installs(network.nodes["node1"], new_tree)
-    network.nodes["node3"].sync()
-    assert_node_installs(network.nodes["node3"], tree, is_first_boot=True)
+    assert_node_installs(network.nodes["node3"], new_tree)
 
 
 def test_template_route(network, operator):
