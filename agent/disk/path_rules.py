@@ -23,6 +23,7 @@ RESERVED_TREES = (
     "/var/log/bootstrap",
 )
 DOCUMENT_ROOT = "/var/www/html"  # The agent needs this directory, but not the ones inside it.
+PLACEHOLDER_SUFFIXES = ("/.keep", "/.gitkeep", "/.gitignore")  # These keep a directory in Git.
 
 
 def find_broken_path_rule(directory: PurePath) -> str | None:

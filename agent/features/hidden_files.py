@@ -1,4 +1,4 @@
-"""Warns if the shared disk hides what the setup script has changed in a shared directory."""
+"""Warns if the shared disk hides what an installation has changed in a shared directory."""
 
 from pathlib import Path
 
@@ -15,8 +15,9 @@ from agent.util.paths import Paths
 
 MAX_NAMED_FILES = 3
 HIDDEN_FILES_REMEDY = (
-    "make the same change on the active node, or publish a setup script that keeps these files out"
-    " of the shared directories"
+    "make the same change on the active node, or publish a version that leaves these paths alone."
+    " For a new file such as .keep, create its directory with mode 755 and the parent's owner and"
+    " group"
 )
 
 
@@ -48,7 +49,7 @@ def describe_hidden_files(files: list[str]) -> NodeWarning:
     names = ", ".join(repr(path)[1:-1] for path in files[:MAX_NAMED_FILES])
     if len(files) > MAX_NAMED_FILES:
         names += " and the other files that `journalctl -u setup.service` lists"
-    message = f"the shared disk hides the setup script's changes to {names}"
+    message = f"the shared disk hides this version's changes to {names}"
     return NodeWarning("setup_changes_hidden", message, HIDDEN_FILES_REMEDY)
 
 

@@ -23,7 +23,8 @@ def update_subdirectories(root: Path, service: NodeService, files: Iterable[str]
     """
     needed = set(list_parent_directories(files))
     recorded = set(load_state_file(root, SUBDIRECTORIES_STATE_FILE).get("created", ()))
-    obsolete = recorded - needed - set(service.directories)
+    shared_prefixes = tuple(f"{directory}/" for directory in service.directories)
+    obsolete = [name for name in recorded - needed if not f"{name}/".startswith(shared_prefixes)]
     for name in sorted(obsolete, reverse=True):  # A directory comes before its parent.
         remove_unused_directory(root / name.lstrip("/"))
 

@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+from agent.disk.path_rules import PLACEHOLDER_SUFFIXES
 from agent.util.files import open_regular_file, read_optional_text, write_atomic
 from agent.util.paths import Paths
 
@@ -65,11 +66,17 @@ def read_file_state(path: Path, *, with_content: bool = True) -> FileState:
         return {}
 
 
+def is_placeholder_deletion(change: HiddenChange) -> bool:
+    """Return whether a file such as `.keep` was deleted, as it is once its directory is shared."""
+    return not change.wanted and change.path.endswith(PLACEHOLDER_SUFFIXES)
+
+
 def load_hidden_changes(paths: Paths) -> list[HiddenChange]:
-    """Return the recorded changes, or none if the record is missing or damaged."""
+    """Return the recorded changes that matter, or none if the record is missing or damaged."""
     with contextlib.suppress(ValueError, TypeError):
         rows = json.loads(read_optional_text(paths.config_dir / HIDDEN_CHANGES_FILE) or "[]")
-        return [HiddenChange(*map(str, row)) for row in rows]
+        changes = (HiddenChange(*map(str, row)) for row in rows)
+        return [change for change in changes if not is_placeholder_deletion(change)]
     return []
 
 

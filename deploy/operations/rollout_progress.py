@@ -174,7 +174,7 @@ def explain_failed_version(view: ClusterView, release: Release) -> str | None:
 
 
 def describe_hidden_changes(node: NodeView) -> str | None:
-    """Return a node's warning that the shared disk hides changes of the setup script, or None."""
+    """Return a node's warning that the shared disk hides changes of its version, or None."""
     for warning in node.warnings:
         if warning.code == "setup_changes_hidden":
             return f"warning: {warning}."

@@ -16,6 +16,7 @@ PRIVATE_KEY_PATTERN = re.compile(
 
 ENV_FILE_PATTERN = re.compile(r"\.env(?!.*\.(dist|example|sample|template)$)(\..+)?")
 LIBRARY_PATTERN = re.compile(r"/(node_modules|site-packages)/")
+SQLITE_HEADER = b"SQLite format 3\0"
 MAX_NAMED_FILES = 3
 
 
@@ -27,14 +28,19 @@ class Mistake(Enum):
         " `secrets` instead. The nodes then have it in /etc/credstore, where only root can read it."
     )
     ENV_FILE = (
-        "may hold passwords, but every user on a node can read it, and the release web site may"
-        " get an unencrypted copy. If it does, move it out of the source, and list it in `secrets`"
-        " without the leading dot. Your unit can then use EnvironmentFile=/etc/credstore/NAME."
+        "may hold passwords, but every user on a node can read it. If it does, move it out of the"
+        " source, and list it in `secrets` without the leading dot. Your unit can then use"
+        " EnvironmentFile=/etc/credstore/NAME."
     )
     OWNER_ONLY = (
-        "may be read only by its owner here, but by every user on a node, and the release web site"
-        " may get an unencrypted copy. If it is confidential, list it in `secrets` instead."
-        " Otherwise, run `chmod -R a+rX` on it or on its directory."
+        "may be read only by its owner here, but by every user on a node. If it is confidential,"
+        " list it in `secrets` instead. Otherwise, run `chmod -R a+rX` on it or on its directory."
+    )
+    DATABASE = (
+        "is an SQLite database, and each version overwrites it on the nodes. If your service writes"
+        " to it, leave it out, and use a path in one of the shared `directories`. If the service"
+        " has already run, first copy the active node's file there. A database that is only read"
+        " may stay."
     )
     VIRTUAL_ENVIRONMENT = (
         "belongs to a Python virtual environment, which works only at the path and with the Python"
@@ -52,11 +58,13 @@ def find_mistake(destination: str, mode: int, content: bytes) -> Mistake | None:
         return Mistake.PRIVATE_KEY
     if LIBRARY_PATTERN.search(destination):
         return None  # Some libraries are published with their authors' own settings.
+    # Composer, Bundler and the manual's `pip install --target` put libraries into `vendor`.
+    if content.startswith(SQLITE_HEADER) and "/vendor/" not in destination:
+        return Mistake.DATABASE
     if ENV_FILE_PATTERN.fullmatch(name):
         return Mistake.ENV_FILE
-    if not mode & (stat.S_IRGRP | stat.S_IROTH):
-        return Mistake.OWNER_ONLY
-    return None
+    is_owner_only = not mode & (stat.S_IRGRP | stat.S_IROTH)
+    return Mistake.OWNER_ONLY if is_owner_only else None
 
 
 class LikelyMistakes:
@@ -72,7 +80,7 @@ class LikelyMistakes:
         if mistake := find_mistake(destination, mode, content):
             self.files.setdefault(mistake, []).append((setting, path))
 
-    def list_warnings(self) -> Iterator[str]:
+    def list_warnings(self, *, may_be_public: bool) -> Iterator[str]:
         """Yield one warning for each kind of mistake, naming the first few files."""
         for mistake, files in self.files.items():
             (setting, path), *others = dict.fromkeys(files)
@@ -82,4 +90,6 @@ class LikelyMistakes:
                 if len(others) > MAX_NAMED_FILES:
                     names += f" and {len(others) - MAX_NAMED_FILES} more"
                 warning += f" The same applies to {names}."
+            if may_be_public:
+                warning += " Without [service], the release web site may get an unencrypted copy."
             yield warning

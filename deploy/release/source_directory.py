@@ -3,6 +3,7 @@
 import os
 import posixpath
 import stat
+import unicodedata
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,12 +25,6 @@ class LocalFile(NamedTuple):
 def inspect_file(path: str) -> LocalFile:
     """Return a file, or the file that a link leads to. Raises `CommandError` or `OSError`."""
     status = os.stat(path)  # noqa: PTH116 - pathlib would double the time for a large build.
-    if stat.S_ISDIR(status.st_mode):
-        raise CommandError(
-            f"{path} is a link to a directory that cannot stay a link on the nodes. That works only"
-            " outside /etc, and for a target that has files in the same source. Replace the link"
-            " with a copy, or add a file to an empty target."
-        )
     if not stat.S_ISREG(status.st_mode):
         raise CommandError(f"{path} is not a regular file. Replace it with a copy.")
     return LocalFile(path, status.st_size, status.st_mode)
@@ -62,6 +57,13 @@ def find_inner_target(link: str, directory: Path) -> str | None:
     return target.relative_to(directory).as_posix()
 
 
+def is_valid_name(name: str) -> bool:
+    """Return whether a name has only printable characters and spaces, such as a no-break space."""
+    if name.isprintable():  # This accepts no space except U+0020, but is much faster.
+        return True
+    return all(char.isprintable() or unicodedata.category(char) == "Zs" for char in name)
+
+
 def scan_directory(directory: Path, max_entries: int, *, keeps_links: bool) -> dict[str, LocalFile]:
     """Return the files and links that a directory ships, sorted by their relative names.
 
@@ -75,7 +77,7 @@ def scan_directory(directory: Path, max_entries: int, *, keeps_links: bool) -> d
     resolved_directory = directory.resolve()
     files = {}
     for name, entry in sorted(entries.items()):
-        if not name.isprintable():
+        if not is_valid_name(name):
             raise CommandError(f"the name {name!a} in {directory} is not valid text. Rename it.")
         if entry.is_symlink() and not is_complete:
             files[name] = LocalFile(entry.path)  # The scan may have ended before its target.
@@ -86,6 +88,13 @@ def scan_directory(directory: Path, max_entries: int, *, keeps_links: bool) -> d
         if target in shipped_names:
             relative_target = posixpath.relpath(f"/{target}", posixpath.dirname(f"/{name}"))
             files[name] = LocalFile(entry.path, link_target=relative_target)
+        elif entry.is_symlink() and not entry.is_file():
+            raise CommandError(
+                f"the link {entry.path} to {Path(entry).readlink()} cannot be installed. Outside"
+                f" /etc, use a relative link to a directory in {directory}, and add a file named"
+                " .keep to that directory if it is empty. For any other target, such as a file in a"
+                " shared directory, leave the link out, and create it in a setup script."
+            )
         else:
             files[name] = inspect_file(entry.path)
     return files

@@ -4,9 +4,11 @@ import io
 import json
 import os
 import random
+import sqlite3
 import stat
 import subprocess
 import zipfile
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -193,6 +195,37 @@ def test_path_below_a_link_is_refused(expect_error, entry, path):
     assert_names(expect_error("plan"), f"/opt/app/current/{path}", "dist/current")
 
 
+@pytest.mark.parametrize("name", ["a\tb", "a\x85b", "a\u2028b", "a\u202eb", "a\udcffb"], ids=ascii)
+def test_name_with_a_control_character_or_invalid_text_is_refused(expect_error, name):
+    write_project({f"dist/{name}": ""})
+    assert ascii(name) in expect_error("plan")
+
+
+# ---- Shared directories
+
+
+def write_project_with_storage(tree, files=None):
+    write_project({"dist/main": ""} | tree, files, "disk_gib = 1")
+    text = Path("cluster.toml").read_text()
+    text = text.replace("units =", 'directories = "/opt/app/storage"\nunits =')
+    Path("cluster.toml").write_text(text)
+
+
+def test_advice_for_a_file_and_a_link_leads_to_an_accepted_project(expect_error, run_cli):
+    write_project_with_storage({"dist/storage/up/a.keep": "", "dist/public": "-> storage/up"})
+    assert_names(expect_error("plan"), "/opt/app/storage/up/a.keep")
+    Path("dist/storage/up/a.keep").unlink()
+    assert_names(expect_error("plan"), "dist/public", ".keep")
+    Path("dist/storage/up/.keep").touch(mode=0o600)
+    assert list_warnings(run_cli) == []
+    assert read_archive()["public"] == "-> storage/up"
+
+
+def test_entry_for_a_single_placeholder_is_refused(expect_error):
+    write_project_with_storage({"rules": "*.key"}, {"/opt/app/storage/.gitignore": "rules"})
+    assert_names(expect_error("plan"), "/opt/app/storage/.gitignore")
+
+
 # ---- Warnings
 
 
@@ -220,6 +253,17 @@ def test_files_that_only_their_owner_may_read_get_one_warning(run_cli):
     (warning,) = list_warnings(run_cli)
     assert_names(warning, "setup.sh", "dist/0.yml", "`secrets`")
     assert len(warning) < 600
+
+
+def test_sqlite_databases_outside_libraries_get_one_warning(run_cli):
+    with closing(sqlite3.connect("sample")) as database:
+        database.execute("create table notes (text)")
+    libraries = [f"{name}/geo/library.db" for name in ("node_modules", "site-packages", "vendor")]
+    names = ["db.sqlite3", "notes", *libraries]
+    write_project({f"dist/{name}": Path("sample").read_bytes() for name in names})
+    (warning,) = list_warnings(run_cli)
+    assert_names(warning, "dist/db.sqlite3", "dist/notes", "`directories`")
+    assert "library.db" not in warning
 
 
 def test_virtual_environment_gets_one_warning(run_cli):

@@ -75,6 +75,20 @@ def test_large_program_is_whole_and_executable_and_has_no_third_copy(node):
     assert find_restore_command(node.paths, "/opt/app/server") is None
 
 
+def test_more_than_nine_parts_are_joined_in_order(node, monkeypatch):
+    monkeypatch.setattr("deploy.release.parts.PART_BYTES", 1000)
+    content = random.Random(1).randbytes(11_500)
+    node.install({"app.jar": content}, '"/opt/app/app.jar" = "dist/app.jar"')
+    assert len(list(node.paths.config_dir.glob("setup/*-app.jar"))) == 12
+    assert (node.app / "app.jar").read_bytes() == content
+
+
+def test_names_with_unicode_spaces_arrive(node):
+    names = ["Screenshot 9.41.00\u202fAM.png", "price\u00a0list/a.pdf", "form\u3000A.pdf"]
+    node.install({name: name for name in names})
+    assert [(node.app / name).read_text() for name in names] == names
+
+
 def test_files_of_any_size_and_name_arrive_unchanged(node):
     draw = random.Random(1)
     sizes = {"empty": 0, "Größe/日本 語.txt": 7, "one block": MB // 4, "z": MB + 1}

@@ -14,7 +14,7 @@ from agent.installer.units import START_GUARD_DROP_IN, get_drop_in_path
 from tests.agent.support import loader
 from tests.agent.support.disk_nodes import boot_disk_nodes
 from tests.agent.support.installer_node import FAKE_SYSTEMCTL, InstallerNode
-from tests.support.builds import LARGE_BYTES
+from tests.support.builds import LARGE_BYTES, write_tree
 from tests.support.journal import parse_unit_output
 from tests.support.messages import assert_names
 
@@ -180,3 +180,21 @@ def test_setup_script_sees_a_large_file_whole(node, tmp_path):
     output = node.install('units = ["mariadb"]', files, 'setup = ["setup.sh", "maker.deb"]')
     assert f"{hashlib.sha256(package).hexdigest()}  maker.deb" in output
     assert "-maker.deb" not in output
+
+
+@pytest.mark.slow
+def test_links_remain_after_a_whole_installation(node, tmp_path):
+    write_tree(tmp_path / "source", {"1/main": "code", "current": "-> 1", "run": "-> 1/main"})
+    node.install(make_files_table("/srv/app"))
+    assert node.read("/srv/app/current/main") == "code"
+    assert node.get_path("/srv/app/run").is_symlink()
+
+
+@pytest.mark.slow
+def test_version_without_room_leaves_the_installed_one_whole(node, tmp_path):
+    node.shell("mkdir /srv/app; mount -t tmpfs -o size=1m none /srv/app")
+    write_tree(tmp_path / "source", {"app": "old"})
+    node.install(make_files_table("/srv/app"))
+    write_tree(tmp_path / "source", {"app": "new", "library": bytes(2 << 20)})
+    assert node.refuse(make_files_table("/srv/app")).code == "no_room"
+    assert node.read("/srv/app/app") == "old"

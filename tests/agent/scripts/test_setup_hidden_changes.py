@@ -9,6 +9,7 @@ import subprocess
 import pytest
 
 from agent.features.hidden_files import find_hidden_files
+from agent.installer.placeholders import create_placeholder_directories
 from agent.setup import snapshots
 from agent.setup.hidden_changes import HIDDEN_CHANGES_FILE, HiddenChange, save_hidden_changes
 from agent.setup.state import SetupPaths
@@ -38,10 +39,12 @@ class SharedDirectory:
         drop_in.write_text("[Unit]\nX-Directory=/data\nX-Stored=/data\n")
         self.drop_in = drop_in
 
-    def install(self, script):
+    def install(self, script, placeholders=()):
         self.paths.version.write_text(f"{hash(script):x}\n")
         snapshots.save_snapshots(self.paths)
         subprocess.run(["sh", "-ec", script], cwd=self.local, check=True)
+        destinations = [f"{self.local}/{name}" for name in placeholders]
+        create_placeholder_directories(destinations, [str(self.local)])
         snapshots.record_changes_since_snapshots(self.paths)
         snapshots.report_hidden_changes(self.paths)
 
@@ -78,6 +81,21 @@ def shared(tmp_path):
 def test_only_a_real_change_is_reported(shared, script, expected):
     shared.install(script)
     assert shared.list_reported_files() == expected
+
+
+def test_new_placeholder_directory_is_reported_until_the_disk_has_it(shared):
+    for script in ("true", "sleep 0.02"):  # File times advance in steps of up to 10 ms.
+        shared.install(script, ["apps/.keep", "invoices/.keep"])
+        assert shared.list_reported_files() == ["invoices"]
+    (shared.disk / "invoices").mkdir()
+    assert shared.list_reported_files() == []
+
+
+def test_placeholder_file_is_reported_only_if_a_script_writes_it(shared):
+    for directory in (shared.local, shared.disk):
+        (directory / "apps/.keep").touch()
+    shared.install("rm apps/.keep; echo '*.key' > .gitignore")
+    assert shared.list_reported_files() == [".gitignore"]
 
 
 def test_new_owner_is_a_change():
