@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from agent.util.files import read_optional_text
 from deploy import CommandError
 from deploy.lab import LAB_CACHE_DIR
 from deploy.lab.mounts import unmount_and_remove
@@ -244,6 +245,10 @@ def run_mmdebstrap(
         )
     except CommandError as error:
         details = read_log_tail(log) or str(error)
+        # The errors about missing packages push a failed update out of the log's last lines.
+        first_error = re.search("^E: .*", read_optional_text(log) or "", re.MULTILINE)
+        if first_error and first_error[0] not in details:
+            details += f"\nThe first error in the log is: {first_error[0]}"
         if "is not signed" in details:
             raise CommandError(
                 f"Could not verify the signatures of the {suite} packages. Install the missing"

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from deploy import CommandError
-from deploy.lab import packages
+from deploy.lab import packages, process, rootfs
 from deploy.lab.proxy import COPY_APT_PROXY_HOOK
 from tests.support.messages import assert_names
 from tests.support.packaging import CHECKOUT
@@ -78,6 +78,22 @@ def test_lab_names_a_dead_repository_only_if_a_package_is_missing(fake_program, 
     with pytest.raises(CommandError) as error:
         packages.download_packages(tmp_path, ["misspelled"], tmp_path)
     assert_names(error.value, "locate package misspelled", "dead.example")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("cause", "fact"),
+    [("Failed to fetch dead.example", "dead.example"), ("It is not signed.", "archive-keyring")],
+)
+def test_failed_image_build_names_a_failed_update(fake_program, monkeypatch, tmp_path, cause, fact):
+    if not rootfs.can_build(rootfs.get_host_codename()):
+        pytest.skip("needs APT sources")
+    monkeypatch.setattr(rootfs, "LAB_CACHE_DIR", tmp_path)
+    monkeypatch.setattr(process, "PARENT_CGROUP", tmp_path)
+    log = f"E: {cause}\n" + "E: Unable to locate package\n" * 20
+    fake_program("mmdebstrap", f'echo "{log}" > "{tmp_path}/rootfs.log"; exit 1')
+    with pytest.raises(CommandError, match=fact):
+        rootfs.ensure_built(rootfs.get_host_codename())
 
 
 def run_as_user_with_programs(script, directory, programs):
