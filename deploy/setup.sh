@@ -51,7 +51,7 @@ can_use_sudo() {
 # Export the proxy variables that sudo has removed. deploy/lab/proxy.py says why they are read from sudo's process.
 restore_proxy_variables() {
     [ "$(cat "/proc/$PPID/comm" 2>/dev/null)" = sudo ] || return 0
-    for name in http_proxy https_proxy no_proxy; do
+    for name in http_proxy https_proxy no_proxy NO_PROXY; do
         value=$(sed -zn "s/^$name=//p" "/proc/$PPID/environ" 2>/dev/null | tr -d '\0')
         if [ "$value" ] && ! printenv "$name" >/dev/null; then
             export "$name=$value"

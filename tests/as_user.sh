@@ -9,6 +9,10 @@ set -eu
 CDPATH="" cd -- "$(dirname "$0")/.."
 . deploy/setup.sh
 become_root tests/as_user.sh
+if [ "$(id -u)" != 0 ]; then
+    echo "Only root can create the test's user, so the tests run as you."
+    exec sh tests/run.sh
+fi
 if [ "${1-}" != --isolated ]; then
     exec sh tests/own_machine.sh sh tests/as_user.sh --isolated
 fi

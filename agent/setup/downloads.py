@@ -110,10 +110,6 @@ def download_file(paths: SetupPaths, site_url: str, name: str, sha256: str) -> N
 
     A rollout soon gives up on a reported failure, so the download is first retried here.
     """
-    if INSTALLER_NAME in read_checksums(paths.setup_checksums) and not read_version(paths):
-        # A `[service]` has no unencrypted copy, unless a command up to 0.14.0 has left one.
-        with contextlib.suppress(RefusalError):
-            wait_for_first_release(paths)
     for pause_seconds in (*DOWNLOAD_PAUSES_SECONDS, None):
         for version in list_source_versions(paths):
             exit_code = download_from_version(paths, site_url, name, sha256, version)
@@ -157,6 +153,11 @@ def prepare_work_dir(paths: SetupPaths, site_url: str) -> None:
     for name in list_obsolete_files(paths):
         if not (paths.files_dir / name).is_dir():  # A directory is not one of our downloads.
             (paths.files_dir / name).unlink(missing_ok=True)
+    is_first_boot_of_service = INSTALLER_NAME in checksums and not read_version(paths)
+    if is_first_boot_of_service and not (paths.files_dir / INSTALLER_NAME).exists():
+        # A `[service]` has no unencrypted copy, unless a command up to 0.14.0 has left one.
+        with contextlib.suppress(RefusalError):
+            wait_for_first_release(paths)
     for name, sha256 in checksums.items():
         if hash_file(paths.files_dir / name) != sha256:
             download_file(paths, site_url, name, sha256)

@@ -70,6 +70,8 @@ def download_packages(root: Path, names: Sequence[str], directory: Path) -> None
         if update_error:
             error += f" (`apt-get update` has failed too: {update_error})"
         raise CommandError(f"Could not download the packages {', '.join(names)}: {error}")
+    if update_error:
+        rootfs.warn_of_failed_update(update_error)
     shutil.rmtree(directory / "lists")
     entries = [build_index_entry(package) for package in sorted(directory.glob("*.deb"))]
     write_atomically(directory / "Packages", "\n".join(entries).encode())

@@ -6,6 +6,7 @@ Nodes run the host's distribution release. On Debian they can run any of `DEBIAN
 import hashlib
 import platform
 import re
+import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -144,7 +145,7 @@ CUSTOMIZE_HOOKS = (
     REPACK_LIBC_HOOK,
 )
 
-UPDATE_HOOK = "APT_CONFIG=$MMDEBSTRAP_APT_CONFIG apt-get update || true"
+UPDATE_HOOK = "APT_CONFIG=$MMDEBSTRAP_APT_CONFIG apt-get update --error-on=any || true"
 """Replaces mmdebstrap's own update, which fails even for a repository that no package needs."""
 
 BUILD_TIMEOUT_SECONDS = 3600  # A build takes about a minute on an idle host.
@@ -246,9 +247,8 @@ def run_mmdebstrap(
     except CommandError as error:
         details = read_log_tail(log) or str(error)
         # The errors about missing packages push a failed update out of the log's last lines.
-        first_error = re.search("^E: .*", read_optional_text(log) or "", re.MULTILINE)
-        if first_error and first_error[0] not in details:
-            details += f"\nThe first error in the log is: {first_error[0]}"
+        if (first_error := find_first_error(log)) and first_error not in details:
+            details += f"\nThe first error in the log is: {first_error}"
         if "is not signed" in details:
             raise CommandError(
                 f"Could not verify the signatures of the {suite} packages. Install the missing"
@@ -258,6 +258,23 @@ def run_mmdebstrap(
             f"mmdebstrap failed to build the node image {directory}, or timed out after"
             f" {BUILD_TIMEOUT_SECONDS} s. The last lines of {log} are:\n{details}"
         ) from None
+    if update_error := find_first_error(log):
+        warn_of_failed_update(update_error)
+
+
+def find_first_error(log: Path) -> str | None:
+    """Return the first error message of apt-get or mmdebstrap in a log, or None."""
+    match = re.search("^E: (.*)", read_optional_text(log) or "", re.MULTILINE)
+    return match[1] if match else None
+
+
+def warn_of_failed_update(error: str) -> None:
+    """Warn that a cached download lacks whatever an unreadable APT repository would have added."""
+    print(
+        f"warning: the lab does without an APT repository: {error}\nTo get its packages later, run"
+        f" `lab down`, and delete {LAB_CACHE_DIR}.",
+        file=sys.stderr,
+    )
 
 
 def list_supported_suites() -> tuple[str, ...]:

@@ -40,7 +40,7 @@ class Mistake(Enum):
         "is an SQLite database, and each version overwrites it on the nodes. If your service writes"
         " to it, leave it out, and use a path in one of the shared `directories`. If the service"
         " has already run, first copy the active node's file there. A database that is only read"
-        " may stay."
+        " may stay, but every user on a node can read it."
     )
     VIRTUAL_ENVIRONMENT = (
         "belongs to a Python virtual environment, which works only at the path and with the Python"

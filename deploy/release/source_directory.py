@@ -89,8 +89,9 @@ def scan_directory(directory: Path, max_entries: int, *, keeps_links: bool) -> d
             relative_target = posixpath.relpath(f"/{target}", posixpath.dirname(f"/{name}"))
             files[name] = LocalFile(entry.path, link_target=relative_target)
         elif entry.is_symlink() and not entry.is_file():
+            problem = "cannot be installed" if Path(entry).exists() else "has no target here"
             raise CommandError(
-                f"the link {entry.path} to {Path(entry).readlink()} cannot be installed. Outside"
+                f"the link {entry.path} to {Path(entry).readlink()} {problem}. Outside"
                 f" /etc, use a relative link to a directory in {directory}, and add a file named"
                 " .keep to that directory if it is empty. For any other target, such as a file in a"
                 " shared directory, leave the link out, and create it in a setup script."

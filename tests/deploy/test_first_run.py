@@ -71,10 +71,11 @@ def test_dead_repository_stops_no_installation(fake_program, package, code):
     assert ("install -y" in result.stdout) == (code == 0)
 
 
-def test_lab_names_a_dead_repository_only_if_a_package_is_missing(fake_program, tmp_path):
+def test_dead_repository_stops_no_download_of_the_lab_but_is_named(fake_program, tmp_path, capsys):
     fake_program("apt-get", APT_WITH_DEAD_REPOSITORY)
     (tmp_path / "lists").mkdir()
     packages.download_packages(tmp_path, ["billing"], tmp_path)
+    assert "dead.example" in capsys.readouterr().err
     with pytest.raises(CommandError) as error:
         packages.download_packages(tmp_path, ["misspelled"], tmp_path)
     assert_names(error.value, "locate package misspelled", "dead.example")
