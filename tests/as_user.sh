@@ -44,4 +44,5 @@ chown -hR $user_id:$user_id $home
 cd "$checkout"
 run_as_user ssh-keygen -q -t ed25519 -N "" -f $home/.ssh/id_ed25519
 run_as_user "$python" -m deploy publish --to $home/site >/dev/null
+echo "unfinished =" >cluster.toml # Any test that reads this file fails.
 run_as_user sh tests/run.sh

@@ -1,11 +1,23 @@
 """Fixtures that simulate the operator's computer."""
 
+import shutil
 import sys
+import tempfile
 
 import pytest
 
 from deploy.__main__ import main
+from deploy.util.checkout import DEFAULT_NODES_FILE
 from tests.support.fake_program import fake_program  # noqa: F401 - a fixture
+
+
+@pytest.fixture(autouse=True)
+def leave_checkout(monkeypatch):
+    """Work outside the checkout, because the user may keep a cluster.toml there."""
+    with tempfile.TemporaryDirectory() as directory:
+        shutil.copy(DEFAULT_NODES_FILE, directory)
+        monkeypatch.chdir(directory)
+        yield
 
 
 @pytest.fixture

@@ -24,6 +24,11 @@ exec "$@" <&-
 """
 
 
+@pytest.fixture
+def leave_checkout():
+    """Stay in the directory that the tests of all other suites get."""
+
+
 @pytest.mark.slow
 def test_pytest_resets_unusual_signal_umask_and_locale_settings():
     inner = f"{Path(__file__)}::test_subprocesses_get_default_signals_umask_and_locale"

@@ -18,7 +18,6 @@ def run_deploy(*words, prepare="", then="", env=None):
     command = f'{prepare or ":"}; "$@" {then}'
     return subprocess.run(
         ["sh", "-c", command, "sh", sys.executable, "-m", "deploy", *words],
-        cwd=CHECKOUT,
         env={name: value for name, value in changed.items() if value is not None},
         capture_output=True,
         check=False,
