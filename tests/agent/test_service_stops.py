@@ -2,6 +2,7 @@
 
 import fcntl
 import os
+import re
 import time
 from pathlib import Path
 
@@ -172,6 +173,45 @@ def test_switchover_to_active_node_keeps_the_record_of_a_manual_stop(world):
     assert world.paths.manually_stopped_units.read_text() == f"{until} {UNIT}"
 
 
+# ---- Stops beside a start
+
+
+def test_sentinels_do_not_wait_for_a_long_start(world):
+    """A stop would leave no trace otherwise. test_postgresql_recovery.py shows that in the lab."""
+    world.run()
+    expected = f"systemctl start --no-block --job-mode=ignore-dependencies wanted@{UNIT}.target"
+    assert expected in [call for call, _ in world.systemd.calls]
+
+
+@pytest.mark.parametrize("is_recorded", [True, False])
+def test_new_turn_confirms_only_a_stop_that_would_survive_a_reboot(world, is_recorded):
+    """The check waits for the stopped server, so the target is never reached."""
+    world.join_unit(CHECK_UNIT)
+    stop_unit(world)
+    if is_recorded:
+        world.paths.manually_stopped_units.write_text(f"0 {UNIT}")
+    states = {UNIT: "inactive", CHECK_UNIT: "activating", loader.ACTIVE_TARGET: "inactive"}
+    status = query_status(world, states)
+    assert list_codes(status) == (["stopped_by_hand"] if is_recorded else [])
+    assert all(f"systemctl start {UNIT}" in warning.remedy for warning in status.warnings)
+
+
+@pytest.mark.parametrize(("state", "verbs"), [("inactive", []), ("failed", ["reset-failed"])])
+def test_stop_is_confirmed_for_a_wanted_server_and_resumed_past_a_start_limit(world, state, verbs):
+    world.systemd.properties = {UNIT: {"Wants": OTHER}, OTHER: {"WantedBy": UNIT}}
+    world.systemd.stop_requested_at = {UNIT: STOPPED_AT, OTHER: STOPPED_AT}
+    (warning,) = query_status(world, {UNIT: state, OTHER: "inactive"}).warnings
+    assert f"{UNIT}, {OTHER}" in warning.message
+    assert re.findall("systemctl (.*?)`", warning.remedy) == [*verbs, f"start {UNIT} {OTHER}"]
+
+
+def test_start_of_a_stopped_unit_is_cancelled_if_it_still_waits_for_another_unit(world):
+    world.paths.manually_stopped_units.write_text(f"0 {UNIT}")
+    world.systemd.properties = {UNIT: {"Job": "7"}}
+    states = {UNIT: "inactive", loader.ACTIVE_TARGET: "inactive"}
+    assert query_status(world, states).queued_held_starts == ("7",)
+
+
 # ---- Exit code 0
 
 EXITED = {loader.INACTIVE_ENTER: format_timestamp(STOPPED_AT)}
@@ -183,6 +223,7 @@ LISTED = {"DropInPaths": get_drop_in_path(UNIT)}
     [
         pytest.param(LISTED, "failed", (), id="service table"),
         pytest.param({}, "running", (UNIT,), id="setup script"),
+        pytest.param({loader.INACTIVE_EXIT: "2000000"}, "failed", (), id="during its start"),
         pytest.param(LISTED | {"TriggeredBy": "writer.socket"}, "running", (), id="socket"),
     ],
 )

@@ -225,9 +225,12 @@ class Systemd:
         changed = overrides.get("InactiveEnterTimestampMonotonic", "")  # A stop came last.
         return entries | {"StateChangeTimestampMonotonic": changed} | overrides
 
-    def _start(self, mode, name, *_):
+    def _start(self, mode, name, *others):
         """Start one unit, active.target with all its units, or the unit that stops them."""
         assert mode == "--no-block"
+        if name == loader.WITHOUT_DEPENDENCIES:
+            assert all(other.startswith("wanted@") for other in others)
+            return ""
         if name in self.units.keys() - {TARGET, STOP}:
             self.units[name] = self.state_after_start
             self.stop_requested_at.pop(name, None)
