@@ -11,6 +11,7 @@ import click
 from deploy import CommandError
 from deploy.cli.cluster_selection import cluster_option
 from deploy.operations.check_report import CheckFinding, group_findings, parse_findings
+from deploy.operations.missing_packages import find_missing_packages
 from deploy.operations.node_access import (
     NodeAccess,
     NodeAccessError,
@@ -32,7 +33,8 @@ EXIT_CHECK_FAILED = 2
 def check_command(selectors: tuple[str, ...], state_dir: Path) -> None:
     """Check the nodes for configuration mistakes.
 
-    `check` tests each node's settings, its health checks, your service's units and Apache. It
+    `check` tests each node's settings, its health checks, your service's units and Apache. As
+    advice, it names the active node's manually installed packages that a standby lacks. It
     reaches the nodes in the same way as `shell`.
 
     The exit code is 0 if all checks pass, and 2 if a check fails, a node is unreachable, or
@@ -46,38 +48,52 @@ def check_command(selectors: tuple[str, ...], state_dir: Path) -> None:
     ]
     has_failed = False
     findings_by_node = {}
+    unreachable = set()
     for name in names:
-        has_passed, findings_by_node[name] = run_node_check(access, name)
+        try:
+            has_passed, findings_by_node[name] = run_node_check(access, name)
+        except NodeAccessError as error:
+            has_passed = False
+            findings_by_node[name] = [CheckFinding(str(error), is_problem=True)]
+            unreachable.add(name)
         has_failed = has_failed or not has_passed
-    for group, findings in group_findings(findings_by_node):
-        click.echo(f"{format_name_list(group)}:")
-        for finding in findings:
-            click.echo(textwrap.indent(finding.text, "  "), err=finding.is_problem)
+    print_findings(findings_by_node)
     try:
-        find_active_node(state_dir, access)
+        active = find_active_node(state_dir, access)
     except CommandError as error:
         click.echo(str(error), err=True)
-        has_failed = True
-    all_findings = chain.from_iterable(findings_by_node.values())
+        click.get_current_context().exit(EXIT_CHECK_FAILED)
+    standbys = [name for name in findings_by_node if name not in (active, *unreachable)]
+    advice_by_node = {}
+    if standbys and active not in unreachable:
+        for name, finding in find_missing_packages(access, active, standbys):
+            advice_by_node[name] = [finding]
+    print_findings(advice_by_node)
+    all_findings = chain(*findings_by_node.values(), *advice_by_node.values())
     if not has_failed and all(finding.is_note for finding in all_findings):
         click.echo(f"No problems were found on {format_name_list(list(findings_by_node))}.")
     click.get_current_context().exit(EXIT_CHECK_FAILED if has_failed else 0)
 
 
+def print_findings(findings_by_node: dict[str, list[CheckFinding]]) -> None:
+    """Print each finding once, below the names of the nodes that have it."""
+    for group, findings in group_findings(findings_by_node):
+        click.echo(f"{format_name_list(group)}:")
+        for finding in findings:
+            click.echo(textwrap.indent(finding.text, "  "), err=finding.is_problem)
+
+
 def run_node_check(access: NodeAccess, name: str) -> tuple[bool, list[CheckFinding]]:
     """Run `loader.py check` on a node, and return whether it has passed and what it has found."""
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
-        try:
-            exit_code = access.run(
-                name,
-                ("env", "MERGED_CHECK=1", *NODE_CHECK_ARGV),
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=errors,
-                timeout=CHECK_TIMEOUT_SECONDS,
-            )
-        except NodeAccessError as error:
-            return False, [CheckFinding(str(error), is_problem=True)]
+        exit_code = access.run(
+            name,
+            ("env", "MERGED_CHECK=1", *NODE_CHECK_ARGV),
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=errors,
+            timeout=CHECK_TIMEOUT_SECONDS,
+        )
         findings = parse_findings(read_output(output), are_problems=False)
         if exit_code == 0:
             return True, findings  # The error output can only have a login banner.

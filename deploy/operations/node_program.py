@@ -4,12 +4,15 @@
 standard input, so that no key appears in a command line. Only the standard library is available.
 """
 
+import hashlib
 import os
 import re
+import subprocess
 from pathlib import Path
 from typing import Any
 
 ROOT = Path("/")
+QUERY_TIMEOUT_SECONDS = 30
 UNIT_NAME_PATTERN = r"[^/\s]+\.(?:service|socket|timer|path|mount|target)\b"
 UNLISTED_UNITS = ("keeper-*", "renew.service", "disk-refresh.service", "apache2@bootstrap.service")
 """The cluster's units that have no file of their own."""
@@ -112,6 +115,36 @@ def list_units() -> list[str]:
     units.update(re.findall(UNIT_NAME_PATTERN, read_file(get_config_path("service"))))
     units.update(link.name for link in ROOT.glob("etc/systemd/system/active.target.[wr]*/*.*"))
     return sorted({unit.replace("@.", "@*.") for unit in units}.union(UNLISTED_UNITS))
+
+
+def read_output_lines(*argv: str) -> list[str]:
+    """Run a program, and return the lines of its output."""
+    return subprocess.check_output(argv, text=True, timeout=QUERY_TIMEOUT_SECONDS).splitlines()
+
+
+def read_packages() -> dict[str, list[str]]:
+    """Return the node's `present` packages, the `manual` ones among them, and their `origin`."""
+    origin = read_package_origin()
+    line_format = "--showformat=${db:Status-Status} ${Package} ${Package}:${Architecture}\n"
+    present = []
+    for line in read_output_lines("dpkg-query", "--show", line_format):
+        state, *names = line.split()
+        # A package passes through the other states during an update.
+        if state not in ("not-installed", "config-files"):
+            present += names
+    manual = read_output_lines("apt-mark", "showmanual")
+    return {"origin": origin, "present": present, "manual": manual}
+
+
+def read_package_origin() -> list[str]:
+    """Return what identifies the node's OS release and service, or nothing during a setup."""
+    checksums = get_config_path("setup.sha256")
+    origin = re.findall("^VERSION_ID=.*", read_file(ROOT / "etc/os-release"), re.MULTILINE)
+    if not checksums.exists():
+        return origin
+    if not get_config_path("setup.done").exists():
+        return []
+    return [*origin, hashlib.sha256(checksums.read_bytes()).hexdigest()]
 
 
 def print_journal(options: list[str], units: list[str]) -> None:

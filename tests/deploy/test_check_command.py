@@ -11,6 +11,7 @@ from tests.deploy.support import fake_nodes
 cluster = fake_nodes.cluster
 
 SUCCESS = "true"
+PACKAGES = {"origin": ["13"], "present": ["nginx"], "manual": ["nginx"]}
 PULLED_IN = "worker.service runs only on the active node, because shop.service pulls it in."
 
 
@@ -21,6 +22,7 @@ def run_check(cluster, fake_program, tmp_path):
     def run(*scripts):
         turn = shlex.quote(str(tmp_path / "turn"))
         cases = "".join(f"{index}) {script};;\n" for index, script in enumerate(scripts, start=1))
+        cases += f"*) echo {shlex.quote(json.dumps(PACKAGES))};;\n"
         fake_program("ssh", f"echo >> {turn}\ncase $(wc -l < {turn}) in\n{cases}esac")
         return cluster.run(check_command)
 

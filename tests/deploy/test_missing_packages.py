@@ -1,0 +1,108 @@
+"""`check` compares the nodes' packages. The real dpkg and apt read a directory for each node."""
+
+import shutil
+import sys
+
+import pytest
+
+from deploy.cli.check import check_command
+from deploy.operations.node_access import PROGRAM_ARGV
+from tests.deploy.support import fake_nodes
+from tests.support.messages import assert_names
+
+pytestmark = pytest.mark.skipif(not shutil.which("apt-mark"), reason="apt is not installed")
+cluster = fake_nodes.cluster
+
+EXTENSION = "postgresql-17-cron"
+ALL_IS_WELL = "No problems were found on node1, node2 and node3.\n"
+FAKE_SSH = r"""
+while [ $# -gt 2 ]; do shift; done
+root=$NODE_ROOTS/node${1#127.0.0.1}
+echo "${root##*/}" >> "$NODE_ROOTS/logins"
+[ -d "$root" ] || exit 255
+case $2 in *loader.py*) exit 0 ;; esac
+export DPKG_ADMINDIR="$root/var/lib/dpkg" APT_CONFIG="$root/apt.conf"
+sed "s|ROOT = Path(..|&$root|" | "$NODE_PYTHON" -I -c "$NODE_PROGRAM"
+"""
+
+
+def append(path, text):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("a") as file:
+        file.write(text)
+
+
+def install(root, name, state="installed", *, is_dependency=False):
+    fields = "Version: 1\nArchitecture: all\nMaintainer: none\nDescription: none\n\n"
+    append(root / "var/lib/dpkg/status", f"Package: {name}\nStatus: install ok {state}\n{fields}")
+    if is_dependency:
+        append(root / "var/lib/apt/extended_states", f"Package: {name}\nAuto-Installed: 1\n\n")
+
+
+@pytest.fixture
+def roots(tmp_path_factory, fake_program, monkeypatch):
+    """Return the directory with three equal nodes."""
+    roots = tmp_path_factory.mktemp("nodes")
+    for name in fake_nodes.NODES:
+        root = roots / name
+        append(root / "apt.conf", f'Dir "{root}";\n')
+        (root / "var/cache/apt").mkdir(parents=True)
+        append(root / "etc/os-release", 'VERSION_ID="13"\n')
+        append(root / "etc/bootstrap/setup.sha256", "first version\n")
+        append(root / "etc/bootstrap/setup.done", "")
+        install(root, "postgresql")
+    monkeypatch.setenv("NODE_ROOTS", str(roots))
+    monkeypatch.setenv("NODE_PYTHON", sys.executable)
+    monkeypatch.setenv("NODE_PROGRAM", PROGRAM_ARGV[-1])
+    fake_program("ssh", FAKE_SSH)
+    return roots
+
+
+def test_extension_on_the_active_node_is_advice_without_dependencies_or_kernels(cluster, roots):
+    install(roots / "node1", EXTENSION)
+    install(roots / "node1", "libcron1", is_dependency=True)
+    install(roots / "node1", "linux-image-6.12.48+deb13-cloud-amd64")
+    install(roots / "node2", EXTENSION, "config-files")
+    install(roots / "node3", "htop")
+    result = cluster.run(check_command)
+    assert result.exit_code == 0
+    assert_names(result.output, "node2 and node3:", "node1", EXTENSION, "`packages`")
+    for text in ("libcron1", "linux", "htop", "No problems"):
+        assert text not in result.output
+
+
+def test_package_that_is_being_updated_or_is_a_dependency_is_not_missing(cluster, roots):
+    install(roots / "node1", EXTENSION)
+    install(roots / "node2", EXTENSION, "unpacked")
+    install(roots / "node3", EXTENSION, is_dependency=True)
+    assert cluster.run(check_command).output == ALL_IS_WELL
+
+
+def test_package_of_a_version_that_is_being_rolled_out_is_not_named(cluster, roots):
+    install(roots / "node1", EXTENSION)
+    for name in ("node1", "node2"):
+        append(roots / name / "etc/bootstrap/setup.sha256", "second version\n")
+    (roots / "node2/etc/bootstrap/setup.done").unlink()
+    assert cluster.run(check_command).output == ALL_IS_WELL
+
+
+def test_nodes_with_different_releases_of_the_system_are_not_compared(cluster, roots):
+    install(roots / "node1", "libssl3")
+    (roots / "node1/etc/os-release").write_text('VERSION_ID="12"\n')
+    assert cluster.run(check_command).output == ALL_IS_WELL
+
+
+def test_unreachable_standby_hides_nothing_and_is_tried_once(cluster, roots):
+    install(roots / "node1", EXTENSION)
+    shutil.rmtree(roots / "node2")
+    result = cluster.run(check_command)
+    assert result.exit_code == 2
+    assert_names(result.output, "node2:", "SSH", "node3:", EXTENSION)
+    assert (roots / "logins").read_text().count("node2") == 1
+
+
+def test_failed_comparison_is_reported_and_changes_no_exit_code(cluster, roots):
+    shutil.rmtree(roots / "node1")
+    result = cluster.run(check_command, "node2")
+    assert result.exit_code == 0
+    assert_names(result.output, "node1:", "packages", "SSH")
