@@ -24,7 +24,9 @@ ACCEPTING, REJECTING, NO_RESPONSE = range(3)  # These are the exit codes of pg_i
         ("recovery.signal", REJECTING, 0),
     ],
 )
-def test_wait_ends_with_the_recovery(tmp_path, fake_program, example, file, last_answer, attempts):
+def test_wait_ends_with_the_recovery(
+    tmp_path, fake_program, *, example, file, last_answer, attempts
+):
     drop_in = build_example_files(example)["stop-timeout.conf"].content.decode()
     (command,) = re.findall("ExecStartPost=-(.*)", drop_in.replace("\\\n", " "))
     command = command.replace("$$", "$").replace("/var/lib/postgresql/%I", "data")
