@@ -565,9 +565,13 @@ class AzureClient:
         """
         self.resource_client.providers.register(namespace, retry_on_methods=frozenset({"POST"}))
 
-    def wait_for_provider(self, namespace: str) -> None:
-        """Wait until a resource provider is registered for the subscription."""
-        wait_until(lambda: self.is_provider_registered(namespace), f"registration of {namespace}")
+    def wait_for_provider(self, namespace: str, started_at: float) -> bool:
+        """Wait for a registration that began at a monotonic time, and return whether it ended."""
+        while not self.is_provider_registered(namespace):
+            if time.monotonic() - started_at > OPERATION_TIMEOUT_SECONDS:
+                return False
+            time.sleep(POLL_INTERVAL_SECONDS)
+        return True
 
     def list_vm_sizes(self, region: str) -> dict[str, VmSize]:
         """Fetch a region's VM sizes by name, with the subscription's zone restrictions applied."""

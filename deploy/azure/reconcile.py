@@ -104,6 +104,7 @@ OUTCOME_BY_ACTION = {
     Action.REGISTER: "registered",
     Action.REPAIR: "repaired",
     Action.UPLOAD: "uploaded",
+    Action.WAIT: "waited for",
 }
 """The word that `azure up` prints when a step has completed its action."""
 
@@ -227,9 +228,13 @@ def register_providers(cluster: AzureCluster, tracker: StepTracker) -> None:
     """Register the missing resource providers, then check VM sizes and quotas if still needed."""
     for namespace in cluster.unregistered_providers:
         cluster.client.register_provider(namespace)
+    started_at = time.monotonic()
     for namespace in cluster.unregistered_providers:
-        with tracker.track_step(f"provider {namespace}", Action.REGISTER):
-            cluster.client.wait_for_provider(namespace)
+        step_name = f"provider {namespace}"
+        tracker.begin_step(step_name)
+        # A timeout is no error, because any other region can keep a provider in `Registering`.
+        is_registered = cluster.client.wait_for_provider(namespace, started_at)
+        tracker.finish_step(step_name, Action.REGISTER if is_registered else Action.WAIT)
     if cluster.unregistered_providers & CAPACITY_PROVIDERS:
         with tracker.track_step(CAPACITY_STEP, Action.CHECK):
             validate_capacity(cluster)

@@ -187,6 +187,8 @@ class FakeAzure:
     providers: dict[str, str] = field(
         default_factory=lambda: dict.fromkeys(NAMESPACES, "Registered")
     )
+    # These providers work after their registration, but another region keeps them `Registering`.
+    stuck_providers: tuple[str, ...] = ()
     groups: dict[str, Body] = field(default_factory=dict)
     resources: dict[str, Body] = field(default_factory=dict)
     accounts: dict[str, Account] = field(default_factory=dict)
@@ -597,6 +599,8 @@ class FakeAzure:
         body = {"namespace": name, "registrationState": self.providers[name]}
         if body["registrationState"] == "Registering":
             self.providers[name] = "Registered"
+        if name in self.stuck_providers and self.providers[name] == "Registered":
+            body["registrationState"] = "Registering"
         return Response(200, body)
 
     def register(self, request):
