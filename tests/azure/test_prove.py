@@ -99,11 +99,14 @@ def test_prove_command_skips_cluster_checks_if_cluster_creation_fails(runner, op
     fault = Fault(match_put("virtualMachines"), "fails", times=9, code="AllocationFailed")
     fault.message = secret
     operator.azure.faults.append(fault)
-    assert verdict(runner, CREATION_CHECK) == VERDICT_DIFFERENT
-    assert_names(runner.results[-1].observed, "AllocationFailed")
-    assert "Jane Doe" not in runner.results[-1].observed
-    assert {verdict(runner, check) for check in CLUSTER_CHECKS} == {VERDICT_SKIPPED}
-    assert verdict(runner, DELETION_CHECK) == VERDICT_EXPECTED
+    run_checks_and_clean_up(runner)
+    creation, *skipped, deletion = runner.results
+    assert creation.verdict == VERDICT_DIFFERENT
+    assert_names(creation.observed, "AllocationFailed")
+    assert "Jane Doe" not in runner.report_file.read_text() + runner.json_file.read_text()
+    assert [row.question for row in skipped] == [check.question for check in CLUSTER_CHECKS]
+    assert {row.verdict for row in skipped} == {VERDICT_SKIPPED}
+    assert deletion.verdict == VERDICT_EXPECTED
     assert operator.azure.groups == {}
 
 
@@ -211,7 +214,6 @@ def test_interrupt_that_a_check_turns_into_an_error_still_stops_the_run(runner):
         finally:
             raise OSError
 
-    runner.cluster.created_at = 1
     with pytest.raises(KeyboardInterrupt):
         runner.run_check(Check("", "", swallow_interrupt))
 

@@ -5,6 +5,7 @@ The creation of the last VM fails in these tests, which skips the checks that ne
 
 import re
 import shlex
+import textwrap
 
 import pytest
 
@@ -140,7 +141,8 @@ def test_advice_of_prove_command_works_for_next_run(user, obstacle):
     argv = user.build_arguments("prove", "--yes")
     output = user.deploy(*argv).output
     assert_nothing_remains(user)
-    advice = output.partition("CommandError")[2].partition("\n")[2].partition("  different:")[0]
+    # The advice is in the unindented lines between the error and the check's result.
+    advice = re.search(r"\n((?:\S.*\n)*)  different:", output)[1]
     assert advice
     assert not re.search(r"prove-[0-9a-f]{8}|\$ azure", advice)
     for words in map(shlex.split, re.findall("`([^`]+)`", advice)):
@@ -167,6 +169,23 @@ def test_quota_advice_warns_of_size_with_other_disks(operator, limits, size, has
     assert f"--size {size}" in output
     assert ("quota-portal" in output.partition("--size")[0]) == has_other_disks
     assert ("NVMe" in output) == has_other_disks
+
+
+@pytest.mark.parametrize("cause", ["standardbasv2family", LAST_VM_ERROR, "InvalidParameter"])
+def test_last_screen_of_failed_creation_has_cause_and_next_command(user, cause):
+    """The creation fails before any resource, after most of them, or without a known fix."""
+    if cause == "standardbasv2family":
+        user.azure.providers["Microsoft.Compute"] = "NotRegistered"
+        user.azure.limits |= {"standardBasv2Family": 0, "standardDSv5Family": 0}
+    if cause == "InvalidParameter":
+        user.azure.faults.append(Fault(match_put("/disks/"), "refused", code=cause, status=400))
+    outcome = user.run("prove", "--yes")
+    assert outcome.code == 1, outcome.output
+    rows = [row for line in outcome.output.splitlines() for row in textwrap.wrap(line, 100)]
+    screen = " ".join(rows[-24:])
+    assert cause in screen
+    assert re.search("`[^`]+ azure prove [^`]+`", screen)
+    assert "CommandError" not in outcome.output
 
 
 def test_advice_for_closed_storage_does_not_name_temporary_group(user):
