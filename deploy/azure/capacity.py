@@ -15,8 +15,9 @@ from deploy.azure.client import VmSize
 from deploy.azure.error_hints import list_tried_values
 from deploy.azure.image import VmImage, resolve_image
 from deploy.azure.inventory import AzureCluster, find_missing_resources
-from deploy.azure.resources import has_allocation_failed
+from deploy.azure.resources import Body, has_allocation_failed
 from deploy.azure.temporary_group import TEMPORARY_GROUP_TAG
+from deploy.cluster.operating_systems import find_image_system
 from deploy.cluster.plan import Node
 from deploy.cluster.settings import Settings
 
@@ -36,6 +37,10 @@ in a new subscription.
 
 MIN_MEMORY_GIB = 2
 """VM sizes with less memory than this are never suggested."""
+
+DEFAULT_CORES = 2
+DEFAULT_MEMORY_GIB = 4
+"""These describe the default VM size, which a region's list may lack."""
 
 RETIRING_SIZE_PATTERN = re.compile(
     r"""Standard_(
@@ -68,6 +73,17 @@ QUOTA_INCREASE_HINT = (
 )
 
 
+class Proposal(NamedTuple):
+    """The options for another VM size or region, with a note that describes any new size."""
+
+    options: list[str]
+    note: str = ""
+
+    def format_hint(self, lead_in: str = "Run") -> str:
+        """Return the advice to repeat the current command with these options."""
+        return f"{self.note} {lead_in} `$ azure up {shlex.join(self.options)}`.".lstrip()
+
+
 class Capacity(NamedTuple):
     """The nodes that still need a VM, and the VM sizes and quotas available in their region."""
 
@@ -76,6 +92,12 @@ class Capacity(NamedTuple):
     image: VmImage
     sizes: Mapping[str, VmSize]
     remaining_quotas: Mapping[str, int]  # Unlimited quotas are omitted.
+
+    @property
+    def is_test_cluster(self) -> bool:
+        """Whether the cluster is that of `azure prove`, whose next run starts with new VMs."""
+        settings = self.cluster.settings
+        return f"{TEMPORARY_GROUP_TAG}={settings.name}" in settings.tags
 
     def get_remaining_quota(self, name: str) -> float:
         """Return the unused amount of an Azure quota, or infinity if Azure reports no limit."""
@@ -130,9 +152,31 @@ class Capacity(NamedTuple):
             and len(self.nodes) * size.cores <= free_cores
         )
 
-    def find_alternative_sizes(self) -> list[str]:
+    def get_disk_controller(self, vm: Body) -> str:
+        """Return the disk controller that a VM reports, or else the default one of its size."""
+        properties = vm["properties"]
+        if reported := properties.get("storageProfile", {}).get("diskControllerType"):
+            return str(reported).upper()
+        size = self.sizes.get(properties["hardwareProfile"]["vmSize"])
+        return "NVME" if size and "SCSI" not in size.disk_controllers else "SCSI"
+
+    def find_required_controllers(self, sizes_to_replace: Collection[str]) -> set[str]:
+        """Return the disk controllers that a VM size must have in order to replace these sizes."""
+        controllers = set()
+        system = find_image_system(self.cluster.settings.image)
+        if self.cluster.settings.disk_gib and system and system.codename == "bookworm":
+            controllers.add("SCSI")  # Debian 12 lacks the package that identifies NVMe disks.
+        for node in self.cluster.plan.nodes:
+            vm = self.cluster.existing.get(f"virtual machine {node.name}", {})
+            would_resize = node.size in sizes_to_replace and has_allocation_failed(vm)
+            if would_resize and not self.is_test_cluster:
+                controllers.add(self.get_disk_controller(vm))  # A resize keeps the controller.
+        return controllers
+
+    def find_alternative_sizes(self, sizes_to_replace: Collection[str]) -> list[str]:
         """Return the names of other VM sizes that the pending nodes could use, smallest first.
 
+        In place of the default size, those at least as large with up to twice its cores come first.
         If the operator chose the current size, or other nodes have it, smaller sizes come last.
         Sizes that Azure retires are left out.
         """
@@ -143,16 +187,24 @@ class Capacity(NamedTuple):
         if is_explicit or has_existing_nodes:
             preferred_minimums = [self.sizes[name] for name in current_names & self.sizes.keys()]
 
-        def rank_size(name: str) -> tuple[bool, int, float, str]:
+        def rank_size(name: str) -> tuple[bool, bool, int, float, bool, str]:
             size = self.sizes[name]
             is_downgrade = any(size.is_smaller_than(minimum) for minimum in preferred_minimums)
-            return is_downgrade, size.cores, size.memory_gib, name
+            is_similar = (
+                Settings.size in sizes_to_replace
+                and DEFAULT_CORES <= size.cores <= 2 * DEFAULT_CORES
+                and size.memory_gib >= DEFAULT_MEMORY_GIB
+            )
+            cost_factors = (size.cores, size.memory_gib, size.has_local_disk)
+            return is_downgrade, not is_similar, *cost_factors, name
 
+        controllers = self.find_required_controllers(sizes_to_replace)
         candidates = [
             name
             for name, size in self.sizes.items()
             if name not in current_names
             and self.is_usable_size(size)
+            and controllers <= size.disk_controllers
             and not RETIRING_SIZE_PATTERN.fullmatch(name)
         ]
         return sorted(candidates, key=rank_size)
@@ -229,46 +281,34 @@ def fetch_retry_capacity(cluster: AzureCluster) -> Capacity:
 
 def format_capacity_hint(capacity: Capacity) -> str:
     """Return a hint to use another VM size or region, or to raise a quota that is exceeded."""
-    size_options = find_size_options(capacity)
-    if size_options:
-        return format_size_hint(capacity, size_options)
+    if proposal := propose_size(capacity):
+        return format_size_hint(capacity, proposal)
     if capacity.find_exceeded_quotas() and capacity.has_required_zones():
         return QUOTA_INCREASE_HINT
     return format_region_hint(capacity.cluster)
 
 
-def format_size_hint(capacity: Capacity, options: list[str]) -> str:
+def format_size_hint(capacity: Capacity, proposal: Proposal) -> str:
     """Return a hint to use another VM size, with a caveat if `azure prove` would test less."""
-    command = f"`$ azure up {shlex.join(options)}`"
-    settings = capacity.cluster.settings
-    is_test_cluster = f"{TEMPORARY_GROUP_TAG}={settings.name}" in settings.tags
-    if is_test_cluster and capacity.find_exceeded_quotas():
-        controllers = capacity.sizes[settings.size].disk_controllers
-        if controllers.isdisjoint(capacity.sizes[options[-1]].disk_controllers):
-            return (
-                f"{QUOTA_INCREASE_HINT}\n{options[-1]} fits the quota, but would not test the disk"
-                f" controller (SCSI or NVMe) of {settings.size}. If your own cluster will use"
-                f" {options[-1]} too, run {command}."
+    if capacity.is_test_cluster and capacity.find_exceeded_quotas():
+        old_name = capacity.cluster.settings.size
+        new_name = proposal.options[-1]
+        controllers = capacity.sizes[old_name].disk_controllers
+        if controllers.isdisjoint(capacity.sizes[new_name].disk_controllers):
+            lead_in = (
+                "This size fits the quota, but would not test the disk controller (SCSI or NVMe)"
+                f" of {old_name}. If your own cluster will use {new_name} too, run"
             )
-    return f"Run {command}."
+            return f"{QUOTA_INCREASE_HINT}\n{proposal.format_hint(lead_in)}"
+    return proposal.format_hint()
 
 
-def find_size_options(capacity: Capacity, allowed_sizes: Collection[str] = ()) -> list[str]:
-    """Return the options for another VM size that is available and within the quotas, or [].
+def propose_size(capacity: Capacity, allowed_sizes: Collection[str] = ()) -> Proposal | None:
+    """Propose another VM size that is available and within the quotas, or return None.
 
     If `allowed_sizes` is not empty, the size is one of those lowercase names.
     """
     exceeded_quotas = capacity.find_exceeded_quotas()
-    tried_sizes = list_tried_values("--size", "--witness-size")
-    alternatives = [
-        name
-        for name in capacity.find_alternative_sizes()
-        if name not in tried_sizes and (not allowed_sizes or name.lower() in allowed_sizes)
-    ]
-    lacks_addresses = any(name in PUBLIC_IP_QUOTAS for name in exceeded_quotas)
-    if lacks_addresses or not alternatives:
-        return []
-
     affected_nodes = capacity.find_nodes_with_unavailable_size()
     if allowed_sizes:
         affected_nodes += [
@@ -277,13 +317,30 @@ def find_size_options(capacity: Capacity, allowed_sizes: Collection[str] = ()) -
     if exceeded_quotas or not affected_nodes:
         affected_nodes = capacity.nodes
     sizes_to_replace = {node.size for node in affected_nodes}
+
+    tried_sizes = list_tried_values("--size", "--witness-size")
+    alternatives = [
+        name
+        for name in capacity.find_alternative_sizes(sizes_to_replace)
+        if name not in tried_sizes and (not allowed_sizes or name.lower() in allowed_sizes)
+    ]
+    lacks_addresses = any(name in PUBLIC_IP_QUOTAS for name in exceeded_quotas)
+    if lacks_addresses or not alternatives:
+        return None
+
     settings = capacity.cluster.settings
     options = []
     if settings.size in sizes_to_replace:
         options += ["--size", alternatives[0]]
     if settings.witness_size in sizes_to_replace:
         options += ["--witness-size", alternatives[0]]
-    return options
+    size = capacity.sizes[alternatives[0]]
+    cores = "1 core" if size.cores == 1 else f"{size.cores} cores"
+    note = (
+        f"{alternatives[0]} has {cores} and {size.memory_gib:g} GiB of memory, and its price"
+        " differs."
+    )
+    return Proposal(options, note)
 
 
 def format_region_hint(cluster: AzureCluster) -> str:
@@ -294,16 +351,16 @@ def format_region_hint(cluster: AzureCluster) -> str:
             f"The cluster already has VMs or disks in {region}, so it cannot move to another"
             f" region. Try again later, or ask Azure support for capacity in {region}."
         )
-    options = find_region_options(cluster)
-    if not options:
+    proposal = propose_region(cluster)
+    if not proposal:
         subnet_note = " The configured subnet must be in that region too."
         return (
             "Choose another region that has three availability zones and offers the VM size, and"
             f" give it with --region.{subnet_note if cluster.settings.subnet else ''}"
         )
     if cluster.existing:
-        return f"{format_restart_step(cluster)} Then run `$ azure up {shlex.join(options)}`."
-    return f"Run `$ azure up {shlex.join(options)}`."
+        return proposal.format_hint(f"{format_restart_step(cluster)} Then run")
+    return proposal.format_hint()
 
 
 def format_restart_step(cluster: AzureCluster) -> str:
@@ -314,13 +371,13 @@ def format_restart_step(cluster: AzureCluster) -> str:
     )
 
 
-def find_region_options(cluster: AzureCluster, allowed_regions: Sequence[str] = ()) -> list[str]:
-    """Return the options for another region that has the zones, a VM size and the quotas, or [].
+def propose_region(cluster: AzureCluster, allowed_regions: Sequence[str] = ()) -> Proposal | None:
+    """Propose another region that has the zones, a VM size and the quotas, or return None.
 
     If `allowed_regions` is not empty, the region is one of those.
     """
     if cluster.settings.subnet:
-        return []  # A VM must be in the region of its subnet.
+        return None  # A VM must be in the region of its subnet.
     subscription_regions = cluster.client.list_allowed_regions()
     candidates = list(allowed_regions or subscription_regions or FALLBACK_REGIONS)
     candidates.sort(key=lambda region: region not in subscription_regions)
@@ -328,7 +385,7 @@ def find_region_options(cluster: AzureCluster, allowed_regions: Sequence[str] = 
     group_region = (cluster.group or {}).get("location")
     tried_regions = {cluster.settings.region, group_region, *list_tried_values("--region")}
     candidates = [region for region in candidates if region not in tried_regions]
-    options_with_other_size: list[str] = []
+    fallback = None
     for region in candidates[:MAX_CHECKED_REGIONS]:
         plan = replace(cluster.plan, settings=replace(cluster.settings, region=region))
         try:
@@ -336,8 +393,8 @@ def find_region_options(cluster: AzureCluster, allowed_regions: Sequence[str] = 
         except (HttpResponseError, CommandError):
             continue  # A policy may list names such as `europe`, or the region may lack the image.
         if not capacity.find_nodes_with_unavailable_size() and not capacity.find_exceeded_quotas():
-            return ["--region", region]
-        size_options = find_size_options(capacity)
-        if size_options and not options_with_other_size:
-            options_with_other_size = ["--region", region, *size_options]
-    return options_with_other_size
+            return Proposal(["--region", region])
+        other_size = propose_size(capacity)
+        if other_size and not fallback:
+            fallback = Proposal(["--region", region, *other_size.options], other_size.note)
+    return fallback

@@ -128,6 +128,7 @@ class VmSize(NamedTuple):
     disk_controllers: frozenset[str]  # The possible values are SCSI and NVME.
     has_trusted_launch: bool
     has_premium_disks: bool
+    has_local_disk: bool
 
     def is_smaller_than(self, other: "VmSize") -> bool:
         """Return whether this VM size has fewer cores or less memory than the other."""
@@ -602,6 +603,8 @@ def parse_vm_size(sku: Body) -> VmSize:
     supports_generation_2 = "V2" in capabilities.get("HyperVGenerations", "")
     is_trusted_launch_disabled = capabilities.get("TrustedLaunchDisabled") == "True"
     cores = capabilities.get("vCPUsAvailable") or capabilities.get("vCPUs")
+    # Sizes with a local NVMe disk report a resource volume of 0.
+    local_disk_keys = ("MaxResourceVolumeMB", "NvmeDiskSizeInMiB")
     return VmSize(
         zones=frozenset(parse_allowed_zones(sku)),
         family=str(sku.get("family", "")).lower(),
@@ -612,6 +615,7 @@ def parse_vm_size(sku: Body) -> VmSize:
         disk_controllers=parse_capability_list(capabilities.get("DiskControllerTypes", "SCSI")),
         has_trusted_launch=supports_generation_2 and not is_trusted_launch_disabled,
         has_premium_disks=capabilities.get("PremiumIO") == "True",
+        has_local_disk=any(capabilities.get(key, "0") != "0" for key in local_disk_keys),
     )
 
 

@@ -11,12 +11,13 @@ from typing import NamedTuple
 
 from deploy import CommandError
 from deploy.azure.capacity import (
+    Proposal,
     fetch_retry_capacity,
-    find_region_options,
-    find_size_options,
     format_capacity_hint,
     format_region_hint,
     format_restart_step,
+    propose_region,
+    propose_size,
 )
 from deploy.azure.error_hints import list_tried_values
 from deploy.azure.inventory import AzureCluster
@@ -138,11 +139,12 @@ def find_fix(cluster: AzureCluster, violation: Violation, step_name: str) -> Fix
     return find_network_fix(cluster, violation, step_name)
 
 
-def make_fix(argv: list[str], *, needs_restart: bool = False) -> Fix | None:
-    """Convert alternating option names and values into a `Fix`, or return None for []."""
-    if not argv:
+def make_fix(proposal: Proposal | None, *, needs_restart: bool = False) -> Fix | None:
+    """Convert the proposal of a VM size or a region into a `Fix`, if there is one."""
+    if not proposal:
         return None
-    return Fix(tuple(zip(argv[::2], argv[1::2], strict=True)), needs_restart=needs_restart)
+    argv = proposal.options
+    return Fix(tuple(zip(argv[::2], argv[1::2], strict=True)), proposal.note, needs_restart)
 
 
 def find_tag_fix(cluster: AzureCluster, violation: Violation, name: str) -> Fix | None:
@@ -176,7 +178,7 @@ def find_size_fix(cluster: AzureCluster, violation: Violation, step_name: str) -
     allowed_sizes = [name.lower() for name in violation.allowed_values]
     if not is_pending or not allowed_sizes:
         return None
-    return make_fix(find_size_options(capacity, allowed_sizes))
+    return make_fix(propose_size(capacity, allowed_sizes))
 
 
 def find_region_fix(cluster: AzureCluster, violation: Violation, step_name: str) -> Fix | None:
@@ -186,7 +188,7 @@ def find_region_fix(cluster: AzureCluster, violation: Violation, step_name: str)
     is_existing_group = step_name == cluster.group_step_name and cluster.group is not None
     if not regions or is_existing_group:
         return None
-    return make_fix(find_region_options(cluster, regions), needs_restart=bool(cluster.existing))
+    return make_fix(propose_region(cluster, regions), needs_restart=bool(cluster.existing))
 
 
 def find_network_fix(cluster: AzureCluster, violation: Violation, step_name: str) -> Fix | None:

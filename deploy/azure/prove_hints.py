@@ -4,15 +4,15 @@ Each run has a new resource group, and takes only a few settings. The hints of `
 a group that is about to be deleted, and options that `azure prove` does not have.
 """
 
-import shlex
 from functools import partial
 
 from deploy.azure.capacity import (
     QUOTA_INCREASE_HINT,
+    Proposal,
     fetch_retry_capacity,
-    find_region_options,
-    find_size_options,
     format_size_hint,
+    propose_region,
+    propose_size,
 )
 from deploy.azure.inventory import AzureCluster
 from deploy.azure.policy import Violation, format_exemption_hint
@@ -35,25 +35,18 @@ def register_prove_hints(cluster: AzureCluster) -> None:
     }
 
 
-def format_rerun_hint(options: list[str]) -> str:
-    """Return the advice to repeat the current command, for which `$ azure up` stands."""
-    return f"Run `$ azure up {shlex.join(options)}`."
-
-
 def suggest_region(cluster: AzureCluster) -> str:
     """Return a hint to run the test in another region."""
-    options = find_region_options(cluster)
-    if options:
-        return format_rerun_hint(options)
+    if proposal := propose_region(cluster):
+        return proposal.format_hint()
     return "Choose another region that has three availability zones, and give it with --region."
 
 
 def suggest_size(cluster: AzureCluster) -> str:
     """Return a hint to run the test with another VM size, with more quota or in another region."""
     capacity = fetch_retry_capacity(cluster)
-    options = find_size_options(capacity)
-    if options:
-        return format_size_hint(capacity, options)
+    if proposal := propose_size(capacity):
+        return format_size_hint(capacity, proposal)
     if capacity.find_exceeded_quotas():
         return QUOTA_INCREASE_HINT
     return suggest_region(cluster)
@@ -75,6 +68,7 @@ def suggest_policy_fix(cluster: AzureCluster, violations: list[Violation], step_
     """Return a hint that deals with every policy that denied a step."""
     lines = []
     options = []
+    size_note = ""
     unfixed = []
     for violation in violations:
         fix = find_fix(cluster, violation, step_name)
@@ -84,6 +78,7 @@ def suggest_policy_fix(cluster: AzureCluster, violations: list[Violation], step_
         for option, value in fix.options:
             if option != "--tags":
                 options += [option, value]
+                size_note = fix.note or size_note
                 continue
             name, _, text = value.partition("=")
             lines.append(
@@ -93,5 +88,5 @@ def suggest_policy_fix(cluster: AzureCluster, violations: list[Violation], step_
     if unfixed:
         lines.append(format_exemption_hint(cluster.client.scope, unfixed))
     if options:
-        lines.append(format_rerun_hint(options))
+        lines.append(Proposal(options, size_note).format_hint())
     return "\n".join(lines)

@@ -169,7 +169,10 @@ def plan_temporary_cluster(
     }
     values |= generate_temporary_key(key_dir)
     # The checks run from this computer, so the default public frontend must not be replaced.
-    settings = Settings(**values, explicit_names=frozenset({"frontend", "setup"}))
+    explicit_names = frozenset({"frontend", "setup"})
+    # The advice on VM sizes depends on whether the operator chose the size.
+    explicit_names |= operator_settings.explicit_names & {"size"}
+    settings = Settings(**values, explicit_names=explicit_names)
     cluster = TemporaryCluster(target, settings, console)
     _, cluster.planned_changes = cluster.compute_changes()
     return cluster

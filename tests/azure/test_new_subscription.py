@@ -120,14 +120,13 @@ def test_smaller_vm_size_is_suggested_only_as_last_resort(newcomer):
     refused = run_azure(newcomer, "up", "--size", "Standard_M8ms")
     assert f"--size {SMALLEST_SIZE}`" in refused.output  # No available size is as large.
     newcomer.azure.restricted_sizes += ("Standard_B2als_v2",)
-    assert f"--size {SMALLEST_SIZE}`" in run_azure(newcomer, "up").output
     refused = run_azure(newcomer, "up", "--size", "Standard_B2als_v2")
     assert "--size Standard_D2s_v5`" in refused.output
 
 
 def test_vm_size_that_azure_retires_is_not_suggested(newcomer):
     """An older subscription may still use Standard_B1ms, which would be the first choice."""
-    newcomer.azure.restricted_sizes = ("Standard_B2als_v2",)
+    newcomer.azure.restricted_sizes = ("Standard_B2als_v2", "Standard_D2s_v5")
     assert f"--size {SMALLEST_SIZE}`" in run_azure(newcomer, "up").output
 
 

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 
 from tests.azure.support.fake_azure import disks
 from tests.azure.support.fake_azure.model import AzureError
-from tests.azure.support.fake_azure.sizes import check_size
+from tests.azure.support.fake_azure.sizes import SIZES, check_resize, check_size
 
 NAME_PATTERNS = {
     "microsoft.compute/disks": r"[A-Za-z0-9][\w.-]{0,78}\w",
@@ -486,8 +486,13 @@ def check_vm(resource_id, body, resources):
         check_not_in_use(resource_id, "networkInterfaces", nic["id"], resources)
         check_zone_of_address(body, resources[nic["id"].lower()], resources)
     existing = resources.get(resource_id.lower())
+    present = (existing or body)["properties"]
+    default = SIZES[present["hardwareProfile"]["vmSize"]].default_controller
+    controller = present["storageProfile"].get("diskControllerType", default)
+    properties["storageProfile"]["diskControllerType"] = controller
     if existing:
         check_unchanged(body, existing)
+        check_resize(properties["hardwareProfile"]["vmSize"], controller)
         return
     image = check_image(properties["storageProfile"]["imageReference"], body.get("plan"), resources)
     security = properties.get("securityProfile", {})

@@ -18,6 +18,12 @@ class Size(NamedTuple):
     architecture: str = "x64"
     controllers: str = "SCSI"
     has_trusted_launch: bool = True
+    local_disk: str = ""  # The capability that gives the size of the local disk, if there is one.
+
+    @property
+    def default_controller(self):
+        """The disk controller of a new VM whose request names none."""
+        return self.controllers.partition(",")[0]
 
     def to_sku(self, name, region, *, is_restricted):
         """Return the entry for this size in a region's list of SKUs."""
@@ -28,6 +34,8 @@ class Size(NamedTuple):
             "HyperVGenerations": self.generations,
             "CpuArchitectureType": self.architecture,
             "DiskControllerTypes": self.controllers,
+            "MaxResourceVolumeMB": "0",
+            **({self.local_disk: "112640"} if self.local_disk else {}),
             **({} if self.has_trusted_launch else {"TrustedLaunchDisabled": "True"}),
         }
         restriction = {"type": "Location", "reasonCode": "NotAvailableForSubscription"}
@@ -56,6 +64,13 @@ SIZES = {
 }
 
 
+def check_resize(name, controller):
+    """Refuse a size that lacks a VM's disk controller (microsoft/lisa pull request 4454)."""
+    if controller not in SIZES[name].controllers:
+        message = f"The VM size '{name}' cannot boot with DiskControllerType '{controller}'."
+        raise AzureError(400, "InvalidParameter", message)
+
+
 def check_size(name, security, image):
     """Refuse a size that cannot boot the image or lacks Trusted Launch.
 
@@ -69,7 +84,7 @@ def check_size(name, security, image):
     for condition, message in {
         wanted not in size.generations: f"'{name}' cannot boot Hypervisor Generation '{wanted}'.",
         image["architecture"] != size.architecture: f"'{name}' has another CPU architecture.",
-        size.controllers not in controllers: f"'{name}' can't boot with DiskControllerType SCSI.",
+        size.default_controller not in controllers: f"'{name}' has another DiskControllerType.",
         is_trusted and not size.has_trusted_launch: f"'{name}' does not support TrustedLaunch.",
         is_trusted and "SecurityType" not in features: "The image does not support TrustedLaunch.",
     }.items():
