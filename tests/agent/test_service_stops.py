@@ -183,6 +183,27 @@ def test_sentinels_do_not_wait_for_a_long_start(world):
     assert expected in [call for call, _ in world.systemd.calls]
 
 
+@pytest.mark.parametrize(
+    ("properties", "early"),
+    [
+        ({"Requires": f"{OTHER} -.mount"}, {UNIT, CHECK_UNIT, OTHER}),
+        ({"BindsTo": OTHER}, {OTHER}),
+        ({"StopWhenUnneeded": "yes"}, {OTHER}),
+        ({"Requires": "docker.service"}, {OTHER}),
+    ],
+)
+def test_start_that_systemd_may_abort_cannot_pass_for_an_operators_stop(world, properties, early):
+    world.join_unit(OTHER)
+    world.join_unit(CHECK_UNIT)
+    world.systemd.properties = {
+        UNIT: properties,
+        CHECK_UNIT: {"PartOf": UNIT},
+        "docker.service": {"WantedBy": "multi-user.target"},
+    }
+    status = loader.refresh_service_status(world.paths, (UNIT,))
+    assert set(status.early_sentinels) == set(map(loader.sentinel_name, early))
+
+
 @pytest.mark.parametrize("is_recorded", [True, False])
 def test_new_turn_confirms_only_a_stop_that_would_survive_a_reboot(world, is_recorded):
     """The check waits for the stopped server, so the target is never reached."""
