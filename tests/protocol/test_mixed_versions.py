@@ -37,6 +37,7 @@ from tests.protocol.support.recent_releases import (
     Agent0131,
     Agent0132,
     Agent0133,
+    Agent014,
     PreviousAgent,
 )
 from tests.protocol.support.releases import make_release
@@ -190,6 +191,7 @@ def simulate_mixed_cluster(seed, seconds, agent=AGENT, release=Agent02, stop_sec
         (Agent0132, 10),
         (Agent0133, 0),
         (Agent0133, 10),
+        pytest.param(Agent014, 10, marks=pytest.mark.long),
         (PreviousAgent, 0),
         (PreviousAgent, 10),
     ],
