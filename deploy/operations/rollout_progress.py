@@ -13,6 +13,7 @@ from deploy.status.cluster_view import ClusterView, Verdict, find_lagging_nodes
 from deploy.status.hints import find_remedy, format_hint
 from deploy.status.lab_memory import describe_memory_shortage, is_lab_full, is_lab_nearly_full
 from deploy.status.node_view import NodeView
+from deploy.status.trial import describe_trial
 
 ROLLOUT_TIMEOUT_SECONDS = 3600.0
 MAX_OUTAGE_SECONDS = 60.0
@@ -22,6 +23,11 @@ PLANNED_MOVE_SECONDS = 30.0
 FAILBACK_WAIT_SECONDS = 30.0
 """A failback that has not begun by then is held up, for example by a job."""
 ROLLOUT_FAILURE_CODES = {"application_failed", "application_unreadable"}
+UNSEEN_OUTAGE_WARNING = (
+    "the trial cannot see that clients do not reach the service, so the cluster will not go back"
+    " by itself. To return to the old version, press Ctrl-C, restore the old files, and repeat"
+    " this command."
+)
 
 
 class ProgressLog:
@@ -122,10 +128,22 @@ class RolloutMonitor:
                 self.progress.report("clients", f"served by {view.active}")
         elif self.last_served_at is not None:  # Otherwise, this computer may just lack a route.
             self.has_seen_outage = True
-            message = "not served while the service moves or restarts"
             if self.measure_outage_seconds() > PLANNED_MOVE_SECONDS:
-                message = view.summary.rstrip(".")
-            self.progress.report("clients", message)
+                self.explain_long_outage(view)
+            else:
+                self.progress.report("clients", "not served while the service moves or restarts")
+
+    def explain_long_outage(self, view: ClusterView) -> None:
+        """Print the cause of an outage, and warn if the version will pass its trial despite it."""
+        summary = view.summary
+        serving_seconds = get_serving_seconds_on_trial(view)
+        if serving_seconds is not None and (trial := describe_trial(view.nodes)):
+            # These sentences promise a way back, but the node sees no reason to take it.
+            summary = summary.replace(f" {trial}", "")
+        self.progress.report("clients", summary.rstrip("."))
+        # After a slow start, the load balancer still needs its usual time to follow.
+        if serving_seconds and serving_seconds > PLANNED_MOVE_SECONDS:
+            self.progress.report("warning", UNSEEN_OUTAGE_WARNING)
 
     def measure_outage_seconds(self) -> float:
         """Return how long ago clients were last seen to be served, or 0 if they never were."""
@@ -161,6 +179,15 @@ class RolloutMonitor:
                 self.progress.report(node.node, node.rollout_message or "")
                 return True
         return False
+
+
+def get_serving_seconds_on_trial(view: ClusterView) -> float | None:
+    """Return how long a version on trial has served according to its node, or None if none does."""
+    for node in view.nodes:
+        code = node.get_reason_fields("application_due").get("code")
+        if node.node == view.active and code == "application_on_trial" and not node.outage:
+            return node.serving_seconds
+    return None
 
 
 def explain_failed_version(view: ClusterView, release: Release) -> str | None:
