@@ -105,6 +105,24 @@ def list_source_versions(paths: SetupPaths) -> list[str]:
     return [*(entry["version"][-VERSION_HASH_CHARS:] for entry in newest), ""]
 
 
+def is_first_boot_of_service(paths: SetupPaths) -> bool:
+    """Return whether the node is installing the `[service]` that its custom data lists."""
+    return INSTALLER_NAME in read_checksums(paths.setup_checksums) and not read_version(paths)
+
+
+def explain_failed_first_download(paths: SetupPaths, site_url: str) -> str:
+    """Return why a new VM has not got the files of its `[service]` from a release."""
+    if not read_application_entries(paths):
+        return (
+            f"The node has received no release with the service from {site_url}/release.json."
+            " Run `active-passive publish --config FILE`, or see `journalctl -u loader.service`."
+        )
+    return (
+        f"The files that this VM's custom data lists did not arrive from {site_url}/application."
+        " See `journalctl -u setup.service`. If they are outdated, see docs/azure.md#replace-a-vm."
+    )
+
+
 def download_file(paths: SetupPaths, site_url: str, name: str, sha256: str) -> None:
     """Download and verify one file of the version that is being installed. Raises `SetupError`.
 
@@ -118,6 +136,9 @@ def download_file(paths: SetupPaths, site_url: str, name: str, sha256: str) -> N
                 return
         if pause_seconds:
             time.sleep(pause_seconds)
+    if is_first_boot_of_service(paths):
+        # The last request was for the unencrypted copy, whose absence is no fault.
+        print(explain_failed_first_download(paths, site_url), flush=True)
     raise SetupError(f"fetching {get_whole_name(name)} failed (exit code {exit_code})")
 
 
@@ -153,8 +174,7 @@ def prepare_work_dir(paths: SetupPaths, site_url: str) -> None:
     for name in list_obsolete_files(paths):
         if not (paths.files_dir / name).is_dir():  # A directory is not one of our downloads.
             (paths.files_dir / name).unlink(missing_ok=True)
-    is_first_boot_of_service = INSTALLER_NAME in checksums and not read_version(paths)
-    if is_first_boot_of_service and not (paths.files_dir / INSTALLER_NAME).exists():
+    if is_first_boot_of_service(paths) and not (paths.files_dir / INSTALLER_NAME).exists():
         # A `[service]` has no unencrypted copy, unless a command up to 0.14.0 has left one.
         with contextlib.suppress(RefusalError):
             wait_for_first_release(paths)
