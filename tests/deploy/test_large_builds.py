@@ -221,6 +221,12 @@ def test_advice_for_a_file_and_a_link_leads_to_an_accepted_project(expect_error,
     assert read_archive()["public"] == "-> storage/up"
 
 
+def test_refusal_counts_the_other_files_that_the_disk_would_hide(expect_error):
+    names = ["storage/a/first", "storage/b/second", "storage/third", "storage/.keep", "storage.py"]
+    write_project_with_storage({f"dist/{name}": "" for name in names})
+    assert_names(expect_error("plan"), "/opt/app/storage/a/first", "2 more")
+
+
 def test_entry_for_a_single_placeholder_is_refused(expect_error):
     write_project_with_storage({"rules": "*.key"}, {"/opt/app/storage/.gitignore": "rules"})
     assert_names(expect_error("plan"), "/opt/app/storage/.gitignore")
