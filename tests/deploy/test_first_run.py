@@ -23,6 +23,12 @@ PRINT_ENVIRONMENT = {
         "for entry in build().items(): print(*entry, sep='=')",
     ],
 }
+BUILD_IMAGE = """
+import pathlib, sys
+from deploy.lab import process, rootfs
+directory = rootfs.LAB_CACHE_DIR = process.PARENT_CGROUP = pathlib.Path(sys.argv[1])
+rootfs.run_mmdebstrap(rootfs.get_host_codename(), directory, "minbase", [])
+"""
 APT_WITH_DEAD_REPOSITORY = """
 case $* in
     *update*) echo "E: Failed to fetch dead.example" >&2; exit 100 ;;
@@ -48,6 +54,26 @@ def test_only_the_proxy_is_taken_and_only_from_sudo(fake_program, kind, parent):
     assert (f"http_proxy={PROXY}" in lines) == (parent == "sudo")
     assert "no_proxy=roots" in lines
     assert "EDITOR=ed" not in lines
+
+
+@pytest.mark.parametrize("option", ["--all", "--changed", "--long"])
+def test_first_installation_of_the_tests_gets_the_proxy_despite_sudo(fake_program, option):
+    fake_program("sudo", '[ "$1" != -n ] || shift; env -i PATH="$PATH" HOME=/ ID=0 "$@"; exit $?')
+    fake_program("id", 'echo "${ID-1000}"')
+    fake_program("dpkg-query", "exit 1")
+    fake_program("chown", "")
+    fake_program("apt-get", 'echo "$http_proxy"; exit 100')  # This ends the script.
+    assert PROXY in run_script("sh", "tests/run.sh", option, http_proxy=PROXY).stdout
+
+
+def test_image_build_gets_the_proxy_despite_sudo(fake_program, tmp_path):
+    if not rootfs.can_build(rootfs.get_host_codename()):
+        pytest.skip("needs APT sources")
+    fake_program("sudo", 'env -u http_proxy "$@"; exit $?')
+    fake_program("mmdebstrap", f'printf %s "$http_proxy" > "{tmp_path}/proxy"')
+    result = run_script("sudo", sys.executable, "-c", BUILD_IMAGE, tmp_path, http_proxy=PROXY)
+    assert result.returncode == 0, result.stderr
+    assert (tmp_path / "proxy").read_text() == PROXY
 
 
 def test_image_build_gets_apts_proxy_in_a_private_file(fake_program, tmp_path):
