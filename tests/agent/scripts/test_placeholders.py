@@ -86,3 +86,11 @@ def test_directory_that_is_shared_later_loses_only_its_placeholder_files(node):
     node.install(TABLE, SHOP_UNIT)
     assert list_storage(node).keys() == DIRECTORIES.keys()
     assert list_storage(node)["./logs"] == "shop:root 700"
+
+
+def test_placeholder_changes_nothing_while_the_disk_is_mounted(node):
+    """The shared directory then shows the live data, which only the service may change."""
+    node.install(TABLE, SHOP_UNIT)
+    node.shell(f"python3 /etc/bootstrap/disk.py take; rmdir {STORAGE}/logs")
+    node.install(TABLE, SHOP_UNIT)
+    assert "./logs" not in list_storage(node)
