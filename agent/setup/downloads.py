@@ -115,7 +115,8 @@ def explain_failed_first_download(paths: SetupPaths, site_url: str) -> str:
     if not read_application_entries(paths):
         return (
             f"The node has received no release with the service from {site_url}/release.json."
-            " Run `active-passive publish --config FILE`, or see `journalctl -u loader.service`."
+            " If it cannot reach that address, `journalctl -u setup.service` has the error."
+            " Otherwise run `active-passive publish --config FILE`."
         )
     return (
         f"The files that this VM's custom data lists did not arrive from {site_url}/application."

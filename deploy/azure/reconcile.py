@@ -232,8 +232,12 @@ def register_providers(cluster: AzureCluster, tracker: StepTracker) -> None:
     for namespace in cluster.unregistered_providers:
         step_name = f"provider {namespace}"
         tracker.begin_step(step_name)
+        try:
+            is_registered = cluster.client.wait_for_provider(namespace, started_at)
+        except (AzureError, CommandError, OSError) as error:
+            tracker.fail_step(step_name, error)
+            raise
         # A timeout is no error, because any other region can keep a provider in `Registering`.
-        is_registered = cluster.client.wait_for_provider(namespace, started_at)
         tracker.finish_step(step_name, Action.REGISTER if is_registered else Action.WAIT)
     if cluster.unregistered_providers & CAPACITY_PROVIDERS:
         with tracker.track_step(CAPACITY_STEP, Action.CHECK):

@@ -8,7 +8,9 @@ import pytest
 
 from deploy.__main__ import main
 from deploy.azure import client
+from tests.azure.support.fake_azure.model import Fault
 from tests.azure.support.helpers import list_mutations
+from tests.support.messages import assert_names
 
 
 @pytest.mark.parametrize("is_stuck", [False, True])
@@ -44,3 +46,14 @@ def test_existing_cluster_does_not_wait_for_provider_that_stays_registering(stan
     plan = standing.run("plan").output
     assert "virtual machine node2" in plan
     assert "Microsoft.Compute" not in plan
+
+
+def test_error_during_the_wait_names_the_provider(operator):
+    azure = operator.azure
+    azure.stuck_providers = ("Microsoft.Network",)
+
+    def is_poll(request):
+        return request.path.endswith("/Microsoft.Network") and bool(list_mutations(azure))
+
+    azure.faults.append(Fault(is_poll, "refused", code="SomeError", status=400))
+    assert_names(operator.run("up", "--yes").output, "provider Microsoft.Network: SomeError")
