@@ -202,7 +202,7 @@ def _block_before(name, argument, directory):
 
     def wrap(real):
         def block_and_call(*args, **kwargs):
-            if argument in args:
+            if argument in args and not (directory / "blocked").exists():
                 (directory / "blocked").touch()
                 (directory / "pipe").read_bytes()
             return real(*args, **kwargs)
