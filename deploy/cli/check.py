@@ -63,7 +63,8 @@ def check_command(selectors: tuple[str, ...], state_dir: Path) -> None:
     except CommandError as error:
         click.echo(str(error), err=True)
         click.get_current_context().exit(EXIT_CHECK_FAILED)
-    standbys = [name for name in findings_by_node if name not in (active, *unreachable)]
+    compared = access.nodes if active in names else findings_by_node
+    standbys = [name for name in compared if name not in (active, *unreachable)]
     advice_by_node = {}
     if standbys and active not in unreachable:
         for name, finding in find_missing_packages(access, active, standbys):

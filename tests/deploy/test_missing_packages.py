@@ -71,6 +71,11 @@ def test_extension_on_the_active_node_is_advice_without_dependencies_or_kernels(
         assert text not in result.output
 
 
+def test_check_of_the_active_node_compares_it_with_every_standby(cluster, roots):
+    install(roots / "node1", EXTENSION)
+    assert_names(cluster.run(check_command, "active").output, "node2 and node3:", EXTENSION)
+
+
 def test_package_that_is_being_updated_or_is_a_dependency_is_not_missing(cluster, roots):
     install(roots / "node1", EXTENSION)
     install(roots / "node2", EXTENSION, "unpacked")
