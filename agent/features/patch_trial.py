@@ -75,10 +75,10 @@ def describe_trial_failure(node_name: str, failure: PatchTrialFailure) -> NodeWa
     nodes = " and ".join(failure.updated_nodes)
     message = (
         f"the OS updates, which changed {packages}, failed their trial ({failure.cause}), so"
-        f" {node_name} keeps its old packages and the active role"
+        f" {node_name} keeps its old packages"
     )
     remedy = (
-        f"when a corrected update is out, run `active-passive patch`. Or else replace {nodes}, or"
+        f"when a corrected update is out, run `active-passive patch`. Or replace {nodes}, or"
         " reboot them one at a time, each after running"
         " `active-passive shell NODE -- apt-get install PACKAGE=OLD_VERSION`. To keep that version,"
         " run `active-passive shell all -- apt-mark hold PACKAGE`. Then try the repair with"

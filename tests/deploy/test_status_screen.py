@@ -670,3 +670,19 @@ def test_network_partition_is_named_once_per_pair_of_nodes(cluster):
     cut_all_off(cluster)
     assert "between all nodes" in read_headline(cluster)
     assert list_commands(cluster) == ["lab heal"]
+
+
+def test_failed_update_trial_fits_on_the_screen_beside_the_failed_standbys(cluster):
+    unit = "postgresql@17-main.service"
+    cause = f"on node2, the service did not start: {unit}; the check ended with exit code 2"
+    failure = PatchTrialFailure(1, cause, ("node2", "node3"), ("postgresql-17",))
+    cluster.set_status(
+        "node1",
+        "active",
+        warnings=[to_json(describe_trial_failure("node1", failure))],
+        no_failover="no other node could take over",
+        units=["postgresql.service"],
+    )
+    for name in failure.updated_nodes:
+        cluster.set_status(name, "passive", **fail_units(unit))
+    assert "postgresql-17" in read_screen(cluster)
