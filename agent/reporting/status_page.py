@@ -168,6 +168,7 @@ def build_status_page(executor: EffectExecutor, result: CycleResult) -> dict[str
         "units": context.service.enabled_units,
         "stopped_triggers": result.view.observation.service.stopped_triggers,
         "stopped_units": result.view.observation.service.stopped_units,
+        "held_by_stop": executor.paths.hold_boot_rule.exists(),
         "failed_units": result.view.observation.service.failed_units,
         "at": format_utc(observation.wall_seconds),
         **{key: round(seconds, 1) for key, seconds in timing_settings(timing).items()},

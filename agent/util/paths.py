@@ -152,6 +152,8 @@ class Paths:
         self.dropped_units_dir = Path(self.root, "etc/systemd/system.control")
         # This file lists the units that an operator has stopped.
         self.manually_stopped_units = self.config_dir / "stopped"
+        # This file exists between the operator's commands `stop` and `start`.
+        self.hold_boot_rule = Path(self.root, "etc/tmpfiles.d/stop-of-cluster.conf")
         # A unit cannot start while this directory has a file with the unit's name.
         self.inhibited_units_dir = self.runtime_dir / "held"
         # This file lists the timers and path units that are paused until a handover.

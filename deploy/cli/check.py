@@ -86,7 +86,7 @@ def check_command(selectors: tuple[str, ...], state_dir: Path) -> None:
 
 
 def print_stop_notice(state_dir: Path) -> None:
-    """Correct the nodes' advice on stopped units if `stop` is in effect, which they do not know."""
+    """Correct the nodes' advice on stopped units if `stop` is in effect."""
     if is_service_stopped(fetch_cluster_view(load_cluster_endpoints(state_dir)).nodes):
         click.echo(STOP_NOTICE, err=True)
 

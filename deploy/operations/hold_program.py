@@ -25,7 +25,7 @@ from typing import Any
 
 ROOT = Path("/")
 RECORD_FILE = "etc/bootstrap/stopped"
-BOOT_RULE_FILE = "etc/tmpfiles.d/stop-of-cluster.conf"
+BOOT_RULE_FILE = "etc/tmpfiles.d/stop-of-cluster.conf"  # The agent reports whether this exists.
 CHECK_UNIT = "service-check.service"
 MASK_DIR = "etc/systemd/system.control"  # A mask here also hides a file in /etc/systemd/system.
 MASK_LIST_FILE = "etc/bootstrap/masked_by_stop"

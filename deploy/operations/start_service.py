@@ -14,14 +14,13 @@ from deploy.operations import hold_program
 from deploy.operations.apply_release import ChangeRequest, publish_change, wait_until_applied
 from deploy.operations.eligibility import is_expected_node_active
 from deploy.operations.node_access import NodeAccessError, call_nodes
-from deploy.operations.node_reports import NodeSurvey
+from deploy.operations.node_reports import NodeReport, NodeSurvey
 from deploy.operations.stop_service import STOP_TIMEOUT_SECONDS, hold_node
 from deploy.release.publish import Publication
 from deploy.release.service_stop import ServiceStop, end_stop, get_service_stop
 from deploy.status.cluster_view import ClusterView, Verdict, fetch_cluster_view
 from deploy.status.hints import collect_reason_codes, format_age, format_hint, format_name_list
 from deploy.status.node_view import NodeView
-from deploy.status.service_stop import list_held_nodes
 
 RESUME_TIMEOUT_SECONDS = 110  # `NodeAccess.call` gives up after two minutes.
 ELECTION_SLACK_SECONDS = 60
@@ -42,7 +41,7 @@ class StartResult(NamedTuple):
 def is_stop_in_effect(survey: NodeSurvey) -> bool:
     """Return whether the release or any node has a trace of `stop`."""
     has_hold = any(report.hold.is_held for report in survey.reports.values())
-    return bool(get_service_stop(survey.release) or has_hold or list_held_nodes(survey.views))
+    return bool(get_service_stop(survey.release) or has_hold)
 
 
 def start_service(survey: NodeSurvey) -> StartResult:
@@ -61,7 +60,7 @@ def start_service(survey: NodeSurvey) -> StartResult:
         return StartResult(fetch_cluster_view(survey.cluster), failure)
 
     drained = [name for name in survey.reports if name not in undrained]
-    held = [name for name in drained if is_node_held(survey, name)]
+    held = [name for name in drained if is_node_held(survey.reports[name], stop)]
     release_node = hold_program.release_passive_node
     released = call_nodes(survey.session.echo, survey.access, held, release_node, stop.was_outage)
     free_nodes = survey.reports.keys() - held | released.keys()
@@ -97,19 +96,20 @@ def validate_nodes_can_start(survey: NodeSurvey, stop: ServiceStop, undrained: l
         )
 
 
-def is_node_held(survey: NodeSurvey, name: str) -> bool:
-    """Return whether a node has a hold, or looks to `status` as if it had one."""
-    return survey.reports[name].hold.is_held or name in list_held_nodes(survey.views)
+def is_node_held(report: NodeReport, stop: ServiceStop) -> bool:
+    """Return whether `stop` holds a node. Units that were only stopped by hand do not count."""
+    view, hold = report
+    # An interrupted `start` may have removed all of a hold except the agent's record.
+    has_record = bool(view.stopped_units and hold.recorded_units)
+    return hold.is_held or (has_record and view.node in stop.held)
 
 
 def release_undrained_node(survey: NodeSurvey, name: str, stop: ServiceStop) -> None:
     """Lift the hold of a node that may become active. Raises `NodeAccessError`."""
-    view, hold = survey.reports[name]
-    is_only_candidate = len(survey.release.drained) == len(survey.release.nodes) - 1
-    # An interrupted `start` may have removed all of a hold except the record.
-    has_record = bool(stop.node == name and view.stopped_units and hold.recorded_units)
-    if not is_node_held(survey, name) and not has_record:
+    if not is_node_held(survey.reports[name], stop):
         return
+    hold = survey.reports[name].hold
+    is_only_candidate = len(survey.release.drained) == len(survey.release.nodes) - 1
     if hold.has_role and hold.is_held:
         finish_work_on_data(survey, name)
     if hold.has_role or is_only_candidate:

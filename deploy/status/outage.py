@@ -48,7 +48,8 @@ def explain_outage(
     `frontend_error` says why the load balancer does not reach the active node, or is empty.
     """
     problems = find_problems(cluster, nodes)
-    if is_service_stopped(nodes) and sum(node.passes_probe for node in nodes) <= 1:
+    has_worse_problem = not _has_quorum(nodes) or sum(node.passes_probe for node in nodes) > 1
+    if is_service_stopped(nodes) and not has_worse_problem:
         return Outage(*describe_service_stop(nodes), problems)
     active = next((node for node in nodes if node.role == "active"), None)
     trial = describe_trial(nodes)

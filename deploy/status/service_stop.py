@@ -1,11 +1,9 @@
-"""Recognize in the nodes' status that `stop` is in effect, and say what to do next.
-
-No agent knows of that command. Its trace is that passive nodes, too, list all servers as stopped.
-"""
+"""Recognize in the nodes' status that `stop` is in effect, and say what to do next."""
 
 from collections.abc import Sequence
 
-from agent.service.systemd import DISK_UNIT, TRIGGER_SUFFIXES, omit_service_check
+from agent.service.systemd import omit_service_check
+from deploy.status.compat_0_14 import infer_held_nodes
 from deploy.status.hints import format_name_list
 from deploy.status.node_view import NodeView
 from deploy.status.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem
@@ -15,43 +13,20 @@ RUN_START = "run `active-passive start`"
 RUN_STOP = "run `active-passive stop`"
 
 
-def _list_servers(node: NodeView) -> set[str]:
-    """Return the units that could serve clients, or the timers of a service that has no others."""
-    units = set(node.units) - {DISK_UNIT}
-    return {unit for unit in units if not unit.endswith(TRIGGER_SUFFIXES)} or units
-
-
-def _is_fully_stopped(node: NodeView) -> bool:
-    """Return whether a node reports a manual stop of all of its servers."""
-    servers = _list_servers(node)
-    return node.has_fresh_status and bool(servers) and servers <= set(node.stopped_units)
+def list_held_nodes(nodes: Sequence[NodeView]) -> list[str]:
+    """Return the nodes on which units stay stopped until the operator runs `start`."""
+    reporting = [node for node in nodes if node.has_fresh_status]
+    inferred = infer_held_nodes(reporting)
+    stopped = [node for node in reporting if node.stopped_units]
+    return [node.node for node in stopped if node.is_held or node.node in inferred]
 
 
 def is_service_stopped(nodes: Sequence[NodeView]) -> bool:
-    """Return whether `stop` is in effect on all nodes that could otherwise start the service."""
-    reporting = [node for node in nodes if node.has_fresh_status]
-    candidates = [node for node in reporting if not node.drained]
-    passive = [node for node in reporting if node.role != "active"]
-    has_quorum = len(reporting) > len(nodes) // 2
-    if not has_quorum or not any(map(_is_fully_stopped, passive)):
-        return False
-    # Another drained node may have been down when `stop` ran.
-    has_held_standby = any(node.drained and _is_fully_stopped(node) for node in passive)
-    if has_held_standby and len(candidates) == 1 and _is_fully_stopped(candidates[0]):
-        return True
-    return all(map(_is_fully_stopped, passive)) and all(node.stopped_units for node in candidates)
-
-
-def list_held_nodes(nodes: Sequence[NodeView]) -> list[str]:
-    """Return the nodes that would not start the service until the operator runs `start`.
-
-    Outside a stop, these are drained nodes that `start` could not reach, or whose units an operator
-    had all stopped by hand.
-    """
-    stopped = [node for node in nodes if _is_fully_stopped(node)]
-    if is_service_stopped(nodes):
-        return [node.node for node in stopped]
-    return [node.node for node in stopped if node.drained and node.role == "passive"]
+    """Return whether `stop` holds the active node, or else all nodes that could become active."""
+    held = list_held_nodes(nodes)
+    active = [node for node in nodes if node.role == "active"]
+    candidates = [node for node in nodes if node.has_fresh_status and not node.drained]
+    return bool(held) and all(node.node in held for node in active or candidates)
 
 
 def describe_service_stop(nodes: Sequence[NodeView]) -> tuple[str, str]:
@@ -59,7 +34,7 @@ def describe_service_stop(nodes: Sequence[NodeView]) -> tuple[str, str]:
     resume = f"When the data is ready, {RUN_START}"
     candidates = [node for node in nodes if node.has_fresh_status and not node.drained]
     holder = next((node for node in nodes if node.role == "active"), None)
-    if holder and holder.stopped_units:
+    if holder:
         if others := [node.node for node in candidates if node is not holder]:
             risk = f"The data can move to {format_name_list(others)}"
             resume = f"{risk}. To prevent that, {RUN_STOP} {resume}"
@@ -78,7 +53,7 @@ def describe_service_stop(nodes: Sequence[NodeView]) -> tuple[str, str]:
 
 def _describe_units_of_holder(holder: NodeView) -> str:
     """Return which units are stopped on the node that has the data, or which run again."""
-    if running := sorted(_list_servers(holder).difference(holder.stopped_units)):
+    if running := sorted(holder.server_units.difference(holder.stopped_units)):
         return (
             f"The service is stopped for work on its data. {holder.node} has the data, and an"
             f" operator has started {format_name_list(running)} there."

@@ -10,6 +10,7 @@ import pytest
 
 from agent.installer.description import CHECK_UNIT
 from agent.installer.units import get_drop_in_path
+from deploy.operations import hold_program
 from tests.agent.support import loader
 from tests.agent.support.node_warnings import list_codes
 
@@ -171,6 +172,15 @@ def test_switchover_to_active_node_keeps_the_record_of_a_manual_stop(world):
     world.adopt_release(world.make_release(prefer={"node": "node1", "until": until}))
     world.run()
     assert world.paths.manually_stopped_units.read_text() == f"{until} {UNIT}"
+
+
+def test_status_says_whether_the_stop_command_holds_the_node(world, monkeypatch):
+    world.run()
+    assert world.read_status()["held_by_stop"] is False
+    monkeypatch.setattr(hold_program, "ROOT", Path(world.paths.root))
+    hold_program.write_boot_rule(f"0 {UNIT}")
+    world.run()
+    assert world.read_status()["held_by_stop"] is True
 
 
 # ---- Stops beside a start

@@ -10,13 +10,11 @@ from dataclasses import replace
 
 import pytest
 
-from agent.service.diagnostics import describe_manual_stop
-from agent.util.json_codec import to_json
 from deploy import CommandError
 from deploy.operations import hold_program
 from deploy.operations.apply_release import ClusterSession, publish_change
 from deploy.operations.node_reports import HoldState, NodeReport, NodeSurvey
-from deploy.operations.start_service import has_failed_since
+from deploy.operations.start_service import has_failed_since, is_node_held, is_stop_in_effect
 from deploy.operations.stop_service import describe_plan, explain_obstacle, plan_stop
 from deploy.release.edit import (
     deserialize_release,
@@ -226,6 +224,19 @@ def test_start_gives_up_only_for_a_new_failure_of_the_service(fields, has_failed
     assert has_failed_since(make_report("node1", **fields).view, 20) == has_failed
 
 
+def test_start_leaves_a_node_alone_that_was_stopped_by_hand(release):
+    """In docs/upgrade-os.md, that stop keeps the old server away from the converted data."""
+    old_node = make_report("node2", drained=True, recorded=UNITS, stopped_units=UNITS)
+    reports = [make_report("node1", has_role=True), old_node, make_report("node3")]
+    assert not is_stop_in_effect(make_survey(drain_node(release, "node2"), *reports))
+    assert not is_node_held(old_node, ServiceStop(held=("node3",)))
+
+
+def test_start_clears_the_record_that_an_interrupted_start_has_left():
+    report = make_report("node2", drained=True, recorded=UNITS, stopped_units=UNITS)
+    assert is_node_held(report, ServiceStop("node1", held=NODES))
+
+
 # ---- The node's side
 
 
@@ -255,20 +266,33 @@ def test_only_a_process_that_writes_to_the_data_is_an_obstacle(tmp_path):
 # ---- `status`
 
 
-def hold(nodes, name, *, is_drained=True):
+with_stops_by_hand = pytest.mark.parametrize("is_held", [False, None], ids=["new", "0.14.2"])
+with_new_agent = pytest.mark.parametrize("is_held", [True], ids=["new"])
+
+
+@pytest.fixture(params=[True, None], ids=["new", "0.14.2"])
+def is_held(request):
+    """Return what an agent reports about the hold that `stop` has put on its node."""
+    return request.param
+
+
+def stop_standby(nodes, name, is_held, *, is_drained=True):
     code = "drained" if is_drained else "stopped_by_hand"
     fields = stay_passive("the node stays passive", code=code)
-    nodes.set_status(
-        name, "passive", drained=is_drained, units=UNITS, stopped_units=UNITS, **fields
-    )
+    fields |= {"units": UNITS, "stopped_units": UNITS, "held_by_stop": is_held}
+    nodes.set_status(name, "passive", drained=is_drained, **fields)
+
+
+def stop_on_active_node(nodes, units, is_held):
+    stop_service(nodes, units[0], units=UNITS, stopped_units=units, held_by_stop=is_held)
 
 
 @pytest.fixture
-def stopped(nodes):
+def stopped(nodes, is_held):
     """Return nodes on which `stop` has given node1 the data."""
-    stop_service(nodes, "db.service", units=UNITS, stopped_units=UNITS)
-    hold(nodes, "node2")
-    hold(nodes, "node3")
+    stop_on_active_node(nodes, UNITS, is_held)
+    stop_standby(nodes, "node2", is_held)
+    stop_standby(nodes, "node3", is_held)
     nodes.balancer.pages.clear()
     return nodes
 
@@ -278,16 +302,16 @@ def test_status_offers_only_start_during_a_stop(stopped):
     assert list_commands(stopped) == ["start"]
 
 
-def test_status_offers_only_start_while_the_database_runs_alone(stopped):
-    warning = to_json(describe_manual_stop(UNITS[1:]))
-    stop_service(stopped, UNITS[1], units=UNITS, stopped_units=UNITS[1:], warnings=[warning])
+def test_status_offers_only_start_while_the_database_runs_alone(stopped, is_held):
+    stop_on_active_node(stopped, UNITS[1:], is_held)
     assert_names(read_headline(stopped), "db.service")
     assert list_commands(stopped) == ["start"]
 
 
-def test_status_offers_to_repeat_the_stop_after_an_undrain(stopped):
-    hold(stopped, "node2", is_drained=False)
-    hold(stopped, "node3", is_drained=False)
+@with_new_agent
+def test_status_offers_to_repeat_the_stop_after_an_undrain(stopped, is_held):
+    stop_standby(stopped, "node2", is_held, is_drained=False)
+    stop_standby(stopped, "node3", is_held, is_drained=False)
     assert list_commands(stopped) == ["stop", "start"]
 
 
@@ -298,46 +322,91 @@ def test_status_says_first_that_the_node_with_the_data_is_down(stopped):
     assert "undrain" not in read_status(stopped)
 
 
-def test_status_names_a_node_that_start_has_missed(nodes):
-    hold(nodes, "node2")
+@with_new_agent
+def test_status_names_a_node_that_start_has_missed(nodes, is_held):
+    stop_standby(nodes, "node2", is_held)
     assert read_headline(nodes).startswith("Clients are served")
     assert list_commands(nodes)[0] == "start"
 
 
-def test_outage_is_not_taken_for_a_stop_because_a_drained_node_was_stopped_by_hand(nodes):
+@with_stops_by_hand
+def test_outage_is_not_taken_for_a_stop_because_a_drained_node_was_stopped_by_hand(nodes, is_held):
     nodes.nodes["node1"].pages.clear()
     nodes.balancer.pages.clear()
-    hold(nodes, "node2")
+    stop_standby(nodes, "node2", is_held)
     nodes.set_status("node3", "passive", drained=True, units=UNITS)
     assert "work on its data" not in read_status(nodes)
     assert "undrain node3" in list_commands(nodes)
 
 
-def test_lost_quorum_is_not_taken_for_a_stop(nodes):
+@with_stops_by_hand
+def test_lost_quorum_is_not_taken_for_a_stop(nodes, is_held):
     for server in (nodes.balancer, nodes.nodes["node1"], nodes.nodes["node3"]):
         server.pages.clear()
-    hold(nodes, "node2", is_drained=False)
+    stop_standby(nodes, "node2", is_held, is_drained=False)
     assert "A quorum needs 2 of 3" in read_headline(nodes)
 
 
-def test_upgrade_with_a_stopped_check_is_not_taken_for_a_stop(nodes):
-    stop_service(nodes, UNITS[1], units=UNITS, stopped_units=UNITS[1:])
-    hold(nodes, "node2")
+@with_stops_by_hand
+def test_upgrade_with_a_stopped_check_is_not_taken_for_a_stop(nodes, is_held):
+    stop_on_active_node(nodes, UNITS[1:], is_held)
+    stop_standby(nodes, "node2", is_held)
     nodes.set_status("node3", "passive", drained=True, units=UNITS)
     assert list_commands(nodes)[0] == f"shell active -- systemctl start {UNITS[1]}"
 
 
-def test_forgotten_stop_and_a_new_manual_one_are_not_taken_for_a_stop(nodes):
-    stop_service(nodes, "db.service", units=UNITS, stopped_units=UNITS)
-    hold(nodes, "node2", is_drained=False)
+@with_stops_by_hand
+def test_forgotten_stop_and_a_new_manual_one_are_not_taken_for_a_stop(nodes, is_held):
+    stop_on_active_node(nodes, UNITS, is_held)
+    stop_standby(nodes, "node2", is_held, is_drained=False)
     assert "start" not in list_commands(nodes)
 
 
-def test_manual_stop_beside_drained_nodes_is_resumed_with_systemctl(nodes):
-    stop_service(nodes, "db.service", units=UNITS, stopped_units=UNITS)
+@with_stops_by_hand
+def test_manual_stop_beside_drained_nodes_is_resumed_with_systemctl(nodes, is_held):
+    stop_on_active_node(nodes, UNITS, is_held)
     for name in ("node2", "node3"):
         nodes.set_status(name, "passive", drained=True, units=UNITS)
     assert list_commands(nodes)[0] == "shell active -- systemctl start db.service"
+
+
+@with_stops_by_hand
+def test_node_that_awaits_its_os_upgrade_gets_no_advice_to_start(nodes, is_held):
+    stop_standby(nodes, "node2", is_held)
+    assert "start" not in list_commands(nodes)
+
+
+@with_stops_by_hand
+def test_crash_beside_two_forgotten_stops_is_ended_by_a_switchover(nodes, is_held):
+    nodes.nodes["node1"].pages.clear()
+    nodes.balancer.pages.clear()
+    stop_standby(nodes, "node2", is_held, is_drained=False)
+    stop_standby(nodes, "node3", is_held, is_drained=False)
+    assert "switchover --to node2" in list_commands(nodes)
+
+
+@with_stops_by_hand
+def test_stopped_check_beside_a_lost_node_is_resumed_with_systemctl(nodes, is_held):
+    stop_on_active_node(nodes, UNITS[1:], is_held)
+    stop_standby(nodes, "node2", is_held)
+    nodes.nodes["node3"].pages.clear()
+    assert list_commands(nodes)[0] == f"shell active -- systemctl start {UNITS[1]}"
+
+
+@with_stops_by_hand
+def test_restore_by_hand_beside_a_forgotten_stop_is_resumed_with_systemctl(nodes, is_held):
+    stop_on_active_node(nodes, UNITS, is_held)
+    stop_standby(nodes, "node2", is_held)
+    nodes.set_status("node3", "passive", drained=True, units=UNITS)
+    assert list_commands(nodes)[0] == "shell active -- systemctl start db.service"
+
+
+@with_new_agent
+def test_quorum_that_is_lost_during_a_stop_brings_no_advice_to_undrain(stopped):
+    stopped.nodes["node1"].pages.clear()
+    stopped.nodes["node2"].pages.clear()
+    assert "A quorum needs 2 of 3" in read_headline(stopped)
+    assert "undrain" not in read_status(stopped)
 
 
 @pytest.mark.parametrize(
