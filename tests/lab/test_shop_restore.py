@@ -51,6 +51,10 @@ def test_shop_is_restored_from_a_dump_although_a_node_is_lost_halfway(tmp_path, 
         assert stop(stop_block) == "node1"
         run_block(start_database)
         assert not succeeds(lab, "node1", "systemctl is-active nginx shop worker nightly.timer")
+        # The upload of the dump was interrupted between two orders.
+        run_script(lab, "node1", "sed -i '/^2500\t/q' /var/lib/postgresql/shop.sql")
+        assert "nothing was changed" in run_block(f"! {load.strip()} 2>&1")
+        run_block(upload)
         run_block(load)
         run_block(start)
         assert_clients_read_all_orders(lab)

@@ -8,6 +8,11 @@ cd /var/lib/postgresql
 run_sql() {
     psql --no-psqlrc --quiet --set=ON_ERROR_STOP=1 --single-transaction --output=/dev/null "$@"
 }
+# psql would load an empty or truncated dump without an error.
+if ! grep --quiet '^-- PostgreSQL database dump complete' shop.sql; then
+    echo "$PWD/shop.sql is not a complete dump, so nothing was changed. Send the dump again, or use another one." >&2
+    exit 2
+fi
 dropdb --if-exists shop_restored
 createdb --owner=shop shop_restored
 run_sql --file=shop.sql shop_restored
