@@ -23,9 +23,10 @@ MANUAL = Path(__file__).parents[2] / "docs/upgrade-os.md"
 UPGRADE_SCRIPT = "apt-get update; apt-get --yes --no-install-recommends dist-upgrade"
 
 
-def list_commands(step):
+def list_commands(step, heading="Steps"):
     """Return the arguments of the commands in a numbered step of the manual."""
-    text = re.search(rf"^{step}\. .*?(?=^\d\. )", MANUAL.read_text(), re.MULTILINE | re.DOTALL)[0]
+    section = MANUAL.read_text().partition(f"\n## {heading}\n")[2]
+    text = re.search(rf"^{step}\. .*?(?=^\d\. )", section, re.MULTILINE | re.DOTALL)[0]
     lines = re.findall(r"^ {7}active-passive (.*)", text, re.MULTILINE)
     return [shlex.split(line, comments=True) for line in lines]
 
@@ -77,6 +78,9 @@ def test_mariadb_example_moves_to_the_next_release_without_losing_a_write(tmp_pa
                 run_slow_command(*command)
         client.assert_no_writes_lost(lab, ROLLOUT_SECONDS)
         assert lab.get_active_nodes() == {"node2"}
+        # `start` must not end the manual stop, which keeps the old server off the converted data.
+        assert "active-passive start" not in run_slow_command("status")
+        assert "nothing to undo" in run_slow_command("start")
 
         upgrade_node(lab, "node1")
         for command in list_commands(4):

@@ -16,6 +16,7 @@ from tests.lab.support.disk_lab import SLOW_SECONDS, run_script, succeeds
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.operators import Computer, start_sshd
 from tests.lab.support.service_lab import ServiceLab, run_slow_command, start_command
+from tests.lab.test_os_upgrade import list_commands
 from tests.lab.test_package_updates import run_on_node
 from tests.support.released import extract_release
 
@@ -240,6 +241,27 @@ def test_stop_holds_in_a_start_that_hangs_on_every_node(project):
         run_script(lab, "node3", "rm /var/lib/app/slow")
         run_slow_command("start")
         assert not re.search("not ready|drained|timed out", run_slow_command("status"))
+
+
+@with_no_lab
+def test_going_back_from_an_os_upgrade_starts_the_service_only_on_an_old_node(project):
+    """node1 stands for the upgraded node, and the power cut for the restore of the snapshot."""
+    with ServiceLab(project).run() as lab:
+        starts = read_starts(lab, "node1")
+        for command in list_commands(2, "Go back") + list_commands(4, "Go back"):
+            output = run_slow_command(*command)
+        assert "node2 has /var/lib/app" in output
+        for name in lab.nodes:
+            lab.power_off(name)
+        for name in lab.nodes:
+            lab.power_on(name)
+        lab.wait_until_active("node2")
+        assert "active-passive start" in read_status(code=3)
+        assert read_starts(lab, "node2") == starts
+
+        assert "served by node2" in run_slow_command("start")
+        assert read_starts(lab, "node2") == [*starts, "db", "app"]
+        assert list_drained_nodes(lab) == ["node1", "node3"]
 
 
 @with_no_lab
