@@ -94,4 +94,4 @@ def test_every_node_starts_and_new_password_applies_after_whole_server_dump(tmp_
         lab.shell("node2", "mariadb", "--execute", f"UN{REJECT_HASHED_PASSWORDS_SQL}")
         run_script(lab, "node3", "sed -i '/^password=/i false' /usr/local/sbin/mariadb-account")
         assert_node_serves_rows(lab, "node3")
-        assert lab.shell("node3", "mariadb", "-Ne", "SELECT @@init_file") == "NULL"
+        assert lab.shell("node3", "mariadb", "-Ne", "SELECT @@init_file").strip() == "NULL"
