@@ -11,6 +11,7 @@ from dataclasses import replace
 import pytest
 
 from deploy import CommandError
+from deploy.cli.service import start_command
 from deploy.operations import hold_program
 from deploy.operations.apply_release import ClusterSession, publish_change
 from deploy.operations.node_reports import HoldState, NodeReport, NodeSurvey
@@ -399,6 +400,21 @@ def test_restore_by_hand_beside_a_forgotten_stop_is_resumed_with_systemctl(nodes
     stop_standby(nodes, "node2", is_held)
     nodes.set_status("node3", "passive", drained=True, units=UNITS)
     assert list_commands(nodes)[0] == "shell active -- systemctl start db.service"
+
+
+def test_start_names_the_remedy_if_old_agents_only_look_held(cluster, release, monkeypatch):
+    nodes = cluster.sites
+    stop_on_active_node(nodes, UNITS, None)
+    stop_standby(nodes, "node2", None)
+    nodes.nodes["node3"].pages.clear()
+    nodes.balancer.pages.clear()
+    survey = make_survey(release, make_report("node1", has_role=True), make_report("node2"))
+    monkeypatch.setattr(
+        "deploy.cli.service.survey_nodes", lambda session: replace(survey, session=session)
+    )
+    result = nodes.run(start_command)
+    assert result.exit_code == 1, result.output
+    assert_names(result.output, "nothing to undo", "systemctl start db.service")
 
 
 @with_new_agent
