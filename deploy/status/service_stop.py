@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from agent.service.systemd import omit_service_check
-from deploy.status.compat_0_14 import infer_held_nodes
+from deploy.status.compat_0_14 import UNCERTAIN_STOP_ADVICE, infer_held_nodes
 from deploy.status.hints import format_name_list
 from deploy.status.node_view import NodeView
 from deploy.status.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem
@@ -40,6 +40,8 @@ def describe_service_stop(nodes: Sequence[NodeView]) -> tuple[str, str]:
             resume = f"{risk}. To prevent that, {RUN_STOP} {resume}"
         return _describe_units_of_holder(holder), resume
 
+    if not any(node.is_held for node in nodes):
+        resume = f"{resume} {UNCERTAIN_STOP_ADVICE}"
     if candidates:
         cause = f"No node has the data at the moment. {candidates[0].reason.rstrip('.')}."
         return f"{STOPPED_VERDICT} {cause}", f"Before you touch the data, {RUN_STOP} {resume}"

@@ -402,6 +402,34 @@ def test_restore_by_hand_beside_a_forgotten_stop_is_resumed_with_systemctl(nodes
     assert list_commands(nodes)[0] == "shell active -- systemctl start db.service"
 
 
+def test_new_agents_without_a_hold_disprove_the_stop_that_an_old_one_suggests(nodes):
+    stop_on_active_node(nodes, UNITS, None)
+    stop_standby(nodes, "node2", False)
+    stop_standby(nodes, "node3", False)
+    assert list_commands(nodes)[0] == "shell active -- systemctl start db.service"
+
+
+@pytest.mark.parametrize(
+    ("is_drained", "remedy"), [(False, "switchover --to node2"), (True, "undrain node2")]
+)
+def test_crash_beside_old_agents_that_only_look_held_leads_to_the_remedy(
+    cluster, release, monkeypatch, is_drained, remedy
+):
+    nodes = cluster.sites
+    nodes.nodes["node1"].pages.clear()
+    nodes.balancer.pages.clear()
+    stop_standby(nodes, "node2", None, is_drained=is_drained)
+    stop_standby(nodes, "node3", None)
+    assert_names(read_status(nodes), "stopped by hand")
+    assert list_commands(nodes)[:3] == ["stop", "start", "start"]
+
+    survey = make_survey(release, make_report("node2"), make_report("node3"))
+    monkeypatch.setattr(
+        "deploy.cli.service.survey_nodes", lambda session: replace(survey, session=session)
+    )
+    assert_names(nodes.run(start_command).output, "nothing to undo", remedy)
+
+
 def test_start_names_the_remedy_if_old_agents_only_look_held(cluster, release, monkeypatch):
     nodes = cluster.sites
     stop_on_active_node(nodes, UNITS, None)
