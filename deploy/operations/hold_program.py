@@ -279,10 +279,17 @@ def mask_units(names: Collection[str]) -> None:
     run_systemctl("daemon-reload")
 
 
-def start_sentinels(units: Collection[str]) -> None:
-    """Start the targets from whose stop the agent learns that somebody has stopped a unit."""
+def try_start_sentinels(units: Collection[str]) -> bool:
+    """Start the targets from whose stop the agent learns that somebody has stopped a unit.
+
+    Return whether they have started. A demotion at the same moment cancels their start.
+    """
     sentinels = [f"wanted@{name}.target" for name in units]
-    run_systemctl("start", "--job-mode=ignore-dependencies", "--", *sentinels)
+    try:
+        run_systemctl("start", "--job-mode=ignore-dependencies", "--", *sentinels)
+    except subprocess.CalledProcessError:
+        return False
+    return True
 
 
 def enforce_hold(units: Units, permanent: set[str], record: str) -> str:
@@ -299,11 +306,11 @@ def enforce_hold(units: Units, permanent: set[str], record: str) -> str:
     if has_role() and (busy or unrecorded) and not is_stopping:
         if not busy:
             # Without a new stop request, a unit that went down with a dependency counts as failed.
-            start_sentinels(units)
+            try_start_sentinels(units)
         # The slice also has the instances that a socket has started for its connections.
         run_systemctl("stop", "--no-block", "--", "active.slice", *units, check=False)
     if busy:
-        return f"{', '.join(busy)} did not stop"
+        return f"systemd has not stopped {', '.join(busy)} yet"
     if unrecorded:
         return f"the agent has not recorded the stop of {', '.join(unrecorded)}"
     return end_remaining_processes(jobs)
@@ -379,9 +386,9 @@ def finish_hold(units: Units) -> dict[str, Any]:
     # A unit that has reached its start limit would refuse the operator's start.
     run_systemctl("reset-failed", "--", *units, check=False)
     # A stopped sentinel would make a unit count as left behind once its database runs again.
-    start_sentinels(units)
+    obstacle = "" if try_start_sentinels(units) else "systemd is still stopping the service"
     writer = next(describe_writers(list_shared_directories()), "")
-    return read_report() | {"killed_units": killed, "writer": writer}
+    return read_report() | {"obstacle": obstacle, "killed_units": killed, "writer": writer}
 
 
 # ---- Lifting a hold

@@ -15,7 +15,7 @@ from deploy.operations.apply_release import ChangeRequest, publish_change, wait_
 from deploy.operations.eligibility import is_expected_node_active
 from deploy.operations.node_access import NodeAccessError, call_nodes
 from deploy.operations.node_reports import NodeReport, NodeSurvey
-from deploy.operations.stop_service import STOP_TIMEOUT_SECONDS, hold_node
+from deploy.operations.stop_service import wait_for_hold
 from deploy.release.publish import Publication
 from deploy.release.service_stop import ServiceStop, end_stop, get_service_stop
 from deploy.status.cluster_view import ClusterView, Verdict, fetch_cluster_view
@@ -125,11 +125,7 @@ def finish_work_on_data(survey: NodeSurvey, name: str) -> None:
 
     Raise `CommandError` if a restore seems to be still running.
     """
-    deadline = time.monotonic() + STOP_TIMEOUT_SECONDS
-    hold = hold_node(survey, name, needs_data=False).hold
-    while hold.obstacle and time.monotonic() < deadline:
-        time.sleep(1)
-        hold = hold_node(survey, name, needs_data=False).hold
+    hold = wait_for_hold(survey, name)
     if obstacle := hold.obstacle if hold.running_units else hold.writer:
         raise CommandError(
             f"The service was not started, because on {name}, {obstacle}. When that process has"

@@ -14,7 +14,7 @@ from deploy import CommandError
 from deploy.operations import hold_program
 from deploy.operations.apply_release import publish_change
 from deploy.operations.node_access import NodeAccessError
-from deploy.operations.node_reports import NodeReport, NodeSurvey
+from deploy.operations.node_reports import HoldState, NodeReport, NodeSurvey
 from deploy.release.publish import Publication
 from deploy.release.service_stop import (
     ServiceStop,
@@ -124,9 +124,10 @@ def stop_service(survey: NodeSurvey, stop: ServiceStop) -> StopResult:
     """Drain the other nodes, hold the service on all nodes, and wait for the confirmation."""
     if not survey.reports[stop.node].hold.has_role:
         # The drain makes this node active, and it must not start the service then.
-        obstacle = hold_node(survey, stop.node, needs_data=False).hold.obstacle
+        obstacle = wait_for_hold(survey, stop.node).obstacle
         if obstacle:
-            raise CommandError(f"The service is not stopped, because on {stop.node}, {obstacle}.")
+            unchanged = Publication(survey.signed_release, survey.signed_release)
+            return StopResult(unchanged, stop.node, f"On {stop.node}, {obstacle}.")
     publication = publish_change(survey.session, lambda release: begin_stop(release, stop))
     survey.release = publication.after.release
     others = [name for name in survey.reports if name != stop.node]
@@ -142,6 +143,22 @@ def hold_node(survey: NodeSurvey, name: str, *, needs_data: bool) -> NodeReport:
     seconds = min(ATTEMPT_SECONDS + cycles_seconds, MAX_ATTEMPT_SECONDS)
     arguments = (survey.switchover_until, needs_data, seconds)
     return survey.fetch_report(name, hold_program.hold_service, *arguments)
+
+
+def wait_for_hold(survey: NodeSurvey, name: str) -> HoldState:
+    """Try to hold the service on a node until that works, or time is up."""
+    deadline = time.monotonic() + STOP_TIMEOUT_SECONDS
+    announced = ""
+    while True:
+        hold = hold_node(survey, name, needs_data=False).hold
+        if not hold.obstacle or time.monotonic() > deadline:
+            return hold
+        if hold.obstacle != announced:
+            survey.session.echo(
+                f"Waiting up to {STOP_TIMEOUT_SECONDS} s. On {name}, {hold.obstacle}."
+            )
+            announced = hold.obstacle
+        time.sleep(1)
 
 
 def try_hold_node(survey: NodeSurvey, name: str) -> bool:

@@ -238,6 +238,37 @@ def test_start_clears_the_record_that_an_interrupted_start_has_left():
     assert is_node_held(report, ServiceStop("node1", held=NODES))
 
 
+@pytest.fixture
+def slow_node(monkeypatch):
+    """Return the obstacles that node1 reports in turn, while it ends a failed start."""
+    obstacles = []
+
+    def call_node(_survey, name, function=hold_program.read_report, *_arguments):
+        is_holding = name == "node1" and function == hold_program.hold_service
+        status = ReleaseStatus(99, 99, [])
+        view, hold = make_report(name, has_role=is_holding, release=status)
+        obstacle = obstacles.pop(0) if is_holding and obstacles else ""
+        return NodeReport(view, hold._replace(obstacle=obstacle))
+
+    monkeypatch.setattr(NodeSurvey, "fetch_report", call_node)
+    return obstacles
+
+
+@pytest.mark.slow
+def test_stop_waits_for_a_passive_node_whose_units_are_slow_to_stop(cluster, slow_node):
+    slow_node.append("db.service is busy")
+    assert_names(cluster.run_checked("stop"), "db.service is busy", "safe to touch the data")
+
+
+def test_stop_drains_nothing_if_the_chosen_node_never_stops(cluster, slow_node, monkeypatch):
+    monkeypatch.setattr("deploy.operations.stop_service.STOP_TIMEOUT_SECONDS", 0)
+    slow_node.append("db.service is busy")
+    result = cluster.run("stop")
+    assert result.exit_code == 1, result.output
+    assert_names(result.output, "db.service is busy", "do not touch the data")
+    assert cluster.read_release().drained == []
+
+
 # ---- The node's side
 
 
@@ -262,6 +293,18 @@ def test_only_a_process_that_writes_to_the_data_is_an_obstacle(tmp_path):
     with (tmp_path / "table").open("a"):
         (writer,) = hold_program.describe_writers([str(tmp_path)])
     assert_names(writer, str(os.getpid()))
+
+
+def test_demotion_during_the_last_step_of_a_hold_is_an_obstacle(tmp_path, monkeypatch):
+    systemctl = tmp_path / "systemctl"
+    systemctl.write_text('#!/bin/sh\n[ "$1" != start ]\n')
+    systemctl.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setattr(hold_program, "ROOT", tmp_path)
+    hold_program.write_durably("run/bootstrap/starts", "")
+    report = hold_program.finish_hold({"db.service": {"Result": "timeout"}})
+    assert report["obstacle"]
+    assert report["killed_units"] == ["db.service"]
 
 
 # ---- `status`
