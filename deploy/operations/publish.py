@@ -24,7 +24,6 @@ from deploy.cluster.settings import (
 )
 from deploy.cluster.setup_files import SetupFiles
 from deploy.lab import LAB_CLUSTER_NAME, LAB_STATE_DIR
-from deploy.lab import LAB_CLUSTER_NAME as LAB_NAME
 from deploy.lab.state import require_lab
 from deploy.operations.apply_release import (
     ChangeRequest,
@@ -56,7 +55,7 @@ from deploy.release.key_evidence import contradicts_key
 from deploy.release.publish import fetch_and_cache_release
 from deploy.release.published_secrets import compare_applications, review_secrets
 from deploy.release.signing import RECOVER_HINT, format_allowed_signers, read_public_key
-from deploy.state_dir import StateDir
+from deploy.state_dir import StateDir, get_state_dir
 from deploy.status.cluster_view import (
     ClusterView,
     fetch_cluster_view,
@@ -364,9 +363,6 @@ def prepare_first_release_for_running_nodes(
 ) -> Release:
     """Return the first release for a cluster whose nodes already run without one."""
     settings = load_validated_settings(config, {})
-    cluster_name = state.read_endpoints_or_empty().get("resource_group", settings.name)
-    if state.path == LAB_STATE_DIR:
-        cluster_name = LAB_NAME
     view = fetch_cluster_view(load_cluster_endpoints(state.path))
     if any(node.release and node.release.current_generation for node in view.nodes):
         raise CommandError(
@@ -375,7 +371,16 @@ def prepare_first_release_for_running_nodes(
         )
     validate_timing_matches_nodes(view, settings)
     nodes = read_nodes_info(nodes_info or state.nodes_file)
-    return prepare_first_release(settings, nodes, cluster_name, key)
+    return prepare_first_release(settings, nodes, find_cluster_name(state, settings), key)
+
+
+def find_cluster_name(state: StateDir, settings: Settings) -> str:
+    """Return the name of a cluster that has no release yet."""
+    if state.path == LAB_STATE_DIR:
+        return LAB_CLUSTER_NAME
+    is_named_after_cluster = state.path == get_state_dir(state.path.name).path
+    name = state.path.name if is_named_after_cluster else settings.name
+    return str(state.read_endpoints_or_empty().get("resource_group", name))
 
 
 def prepare_agent_update(

@@ -10,6 +10,7 @@ import pytest
 
 from agent.config.release import parse_cluster_id
 from deploy import CommandError
+from deploy.cluster.settings import Settings
 from deploy.lab import cloud_services
 from deploy.lab.state import Lab, build_lab_plan
 from deploy.operations import apply_release
@@ -37,7 +38,7 @@ from deploy.release.signing import (
     read_public_key,
     run_openssl_enc,
 )
-from deploy.state_dir import StateDir
+from deploy.state_dir import StateDir, get_state_dir
 from deploy.status import cluster_view, fetch
 from tests.agent.support.fake_clock import LONG
 from tests.deploy.support import fake_cluster
@@ -576,6 +577,10 @@ def test_publish_command_updates_node_ip_addresses(cluster, tmp_path):
     output = cluster.run_checked("publish", "--nodes-info", str(tmp_path / "nodes.json"))
     assert "node3: 10.0.0.6 127.0.0.13 -> 10.0.0.33 127.0.0.13" in output
     assert cluster.read_release().nodes["node3"]["private_ip"] == "10.0.0.33"
+
+
+def test_first_release_without_a_settings_file_is_named_as_the_selected_cluster():
+    assert publishing.find_cluster_name(get_state_dir("shop"), Settings()) == "shop"
 
 
 @pytest.mark.parametrize(("is_lab", "cluster_name"), [(True, "lab"), (False, "shop")])
