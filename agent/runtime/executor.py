@@ -204,7 +204,7 @@ class EffectExecutor:
         """Perform an effect that starts or stops units of the service. Raises `OSError`."""
         match effect:
             case StartService(term, fence_at):
-                self.service.start_service(term, fence_at)
+                self.service.start_service(term, fence_at, is_alone=self._are_peers_drained())
             case RetryUnits(units):
                 self.service.retry_units(units)
             case PauseTriggers(units):
@@ -256,11 +256,16 @@ class EffectExecutor:
         responses = self.peer_client.poll(base_urls, wait_for)
         self.service.collect_status(has_role=self.role != RolePhase.PASSIVE)
         self._requeue_missed_start()
-        # Before a restore by hand, an operator drains the other nodes and then stops the units.
-        drained = self.node.release.drained if self.node.release else []
-        if self.role == RolePhase.STARTING and set(self.context.peers).issubset(drained):
+        # The other nodes may have been drained only after the promotion.
+        is_starting = self.role == RolePhase.STARTING and not self.service.is_status_outdated
+        if is_starting and self._are_peers_drained():
             self.service.start_early_sentinels()
         return responses
+
+    def _are_peers_drained(self) -> bool:
+        """Return whether all other nodes are drained, as they are before a restore by hand."""
+        drained = self.node.release.drained if self.node.release else []
+        return set(self.context.peers).issubset(drained)
 
     def _requeue_missed_start(self) -> None:
         """Schedule another start of the service if this node was elected, but nothing has started.
@@ -378,7 +383,8 @@ class EffectExecutor:
     def _retry_pending_start(self, fence_at: float) -> None:
         """Start the service if systemd was too busy to accept the previous request."""
         if self.service.pending_start_term:
-            self.service.start_service(self.service.pending_start_term, fence_at)
+            term = self.service.pending_start_term
+            self.service.start_service(term, fence_at, is_alone=self._are_peers_drained())
 
     def _cancel_pending_start(self) -> None:
         """Give up retrying a start of the service that systemd was too busy to accept."""

@@ -202,6 +202,14 @@ def test_stop_during_a_long_start_can_hold_only_if_no_node_could_take_over(world
     assert count_early_starts(world) == (len(drained) == 2)
 
 
+def test_promotion_beside_drained_nodes_notices_a_stop_from_its_first_moment(world):
+    """A stop before the next status query cancels the start of the unit and of its sentinel."""
+    world.adopt_release(world.make_release(drained=["node2", "node3"]))
+    world.systemd.state_after_start = "inactive"
+    world.run()
+    assert count_early_starts(world) >= 1
+
+
 @pytest.mark.parametrize("state", ["deactivating", "inactive", "failed"])
 def test_stop_that_has_begun_is_not_hidden_by_an_early_sentinel(world, state):
     assert query_status(world, {UNIT: state}).early_sentinels == ()
