@@ -32,8 +32,7 @@ from deploy.operations.stop_service import (
     plan_stop,
     stop_service,
 )
-from deploy.release.publish import Publication
-from deploy.status.cluster_view import ClusterView, Verdict, fetch_cluster_view
+from deploy.status.cluster_view import Verdict, fetch_cluster_view
 from deploy.status.hints import format_name_list
 
 EXIT_NOT_CONFIRMED = 1
@@ -158,7 +157,8 @@ def start_command(session: ClusterSession) -> None:
         is_served = bool(result.publication) or any(node.serving_seconds for node in survey.views)
     print_start_result(survey, result, is_served=is_served)
     if session.as_json:
-        print_start_json(survey, result.publication, view, is_served=is_served)
+        publication = result.publication or survey.unchanged_publication
+        click.echo(json.dumps(build_json_result(publication, view, done=is_served), indent=2))
     click.get_current_context().exit(0 if is_served else EXIT_NOT_CONFIRMED)
 
 
@@ -184,12 +184,3 @@ def print_start_result(survey: NodeSurvey, result: StartResult, *, is_served: bo
         session.echo(view.summary)
     elif is_served:
         session.echo("The service runs. This computer cannot test whether clients reach it.")
-
-
-def print_start_json(
-    survey: NodeSurvey, publication: Publication | None, view: ClusterView, *, is_served: bool
-) -> None:
-    """Print the result of `start` with the keys of other commands that publish a release."""
-    unchanged = Publication(survey.signed_release, survey.signed_release)
-    document = build_json_result(publication or unchanged, view, done=is_served)
-    click.echo(json.dumps(document, indent=2))

@@ -22,7 +22,7 @@ from deploy.operations.node_access import NodeAccess, NodeAccessError, open_node
 from deploy.operations.release_site import open_release_site
 from deploy.operations.signing_key import resolve_signing_key
 from deploy.release.edit import drop_expired_directives, validate_may_sign
-from deploy.release.publish import SignedRelease
+from deploy.release.publish import Publication, SignedRelease
 from deploy.status.fetch import (
     PARSE_ERRORS,
     ClusterEndpoints,
@@ -79,6 +79,11 @@ class NodeSurvey:
     def views(self) -> list[NodeView]:
         """The status of the nodes that could be reached."""
         return [report.view for report in self.reports.values()]
+
+    @property
+    def unchanged_publication(self) -> Publication:
+        """The result of a command that has published nothing."""
+        return Publication(self.signed_release, self.signed_release)
 
     @property
     def switchover_until(self) -> int:

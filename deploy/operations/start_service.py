@@ -125,7 +125,7 @@ def finish_work_on_data(survey: NodeSurvey, name: str) -> None:
 
     Raise `CommandError` if a restore seems to be still running.
     """
-    hold = wait_for_hold(survey, name)
+    hold, _ = wait_for_hold(survey, name, started_at=time.monotonic())
     if obstacle := hold.obstacle if hold.running_units else hold.writer:
         raise CommandError(
             f"The service was not started, because on {name}, {obstacle}. When that process has"

@@ -6,7 +6,8 @@ else while the chosen node is active, so only that node has to confirm the stop.
 """
 
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
+from functools import partial
 from typing import NamedTuple
 
 from agent.service.systemd import DISK_UNIT, omit_service_check
@@ -122,19 +123,25 @@ def describe_plan(survey: NodeSurvey, stop: ServiceStop) -> Iterator[str]:
 
 def stop_service(survey: NodeSurvey, stop: ServiceStop) -> StopResult:
     """Drain the other nodes, hold the service on all nodes, and wait for the confirmation."""
+    started_at = time.monotonic()
     if not survey.reports[stop.node].hold.has_role:
         # The drain makes this node active, and it must not start the service then.
-        obstacle = wait_for_hold(survey, stop.node).obstacle
+        _, obstacle = wait_for_hold(survey, stop.node, started_at)
         if obstacle:
-            unchanged = Publication(survey.signed_release, survey.signed_release)
-            return StopResult(unchanged, stop.node, f"On {stop.node}, {obstacle}.")
+            return StopResult(survey.unchanged_publication, stop.node, obstacle)
     publication = publish_change(survey.session, lambda release: begin_stop(release, stop))
     survey.release = publication.after.release
     others = [name for name in survey.reports if name != stop.node]
     # These nodes cannot start the service, even if they fail to download the release.
     safe_nodes = {name for name in others if try_hold_node(survey, name)}
     safe_nodes.update(name for name in others if survey.reports[name].view.drained)
-    return wait_for_confirmation(survey, publication, stop.node, safe_nodes)
+
+    explain = partial(explain_obstacle, generation=survey.release.generation, safe_nodes=safe_nodes)
+    try:
+        hold, obstacle = wait_for_hold(survey, stop.node, started_at, explain, needs_data=True)
+    except NodeAccessError as error:
+        return StopResult(publication, stop.node, str(error))
+    return StopResult(publication, stop.node, obstacle, hold.directories, hold.killed_units)
 
 
 def hold_node(survey: NodeSurvey, name: str, *, needs_data: bool) -> NodeReport:
@@ -143,22 +150,6 @@ def hold_node(survey: NodeSurvey, name: str, *, needs_data: bool) -> NodeReport:
     seconds = min(ATTEMPT_SECONDS + cycles_seconds, MAX_ATTEMPT_SECONDS)
     arguments = (survey.switchover_until, needs_data, seconds)
     return survey.fetch_report(name, hold_program.hold_service, *arguments)
-
-
-def wait_for_hold(survey: NodeSurvey, name: str) -> HoldState:
-    """Try to hold the service on a node until that works, or time is up."""
-    deadline = time.monotonic() + STOP_TIMEOUT_SECONDS
-    announced = ""
-    while True:
-        hold = hold_node(survey, name, needs_data=False).hold
-        if not hold.obstacle or time.monotonic() > deadline:
-            return hold
-        if hold.obstacle != announced:
-            survey.session.echo(
-                f"Waiting up to {STOP_TIMEOUT_SECONDS} s. On {name}, {hold.obstacle}."
-            )
-            announced = hold.obstacle
-        time.sleep(1)
 
 
 def try_hold_node(survey: NodeSurvey, name: str) -> bool:
@@ -170,24 +161,33 @@ def try_hold_node(survey: NodeSurvey, name: str) -> bool:
         return False
 
 
-def wait_for_confirmation(
-    survey: NodeSurvey, publication: Publication, name: str, safe_nodes: Collection[str]
-) -> StopResult:
-    """Hold the service on the chosen node until it is safe to touch the data, or time is up."""
-    started_at = time.monotonic()
+def explain_hold_obstacle(report: NodeReport) -> str:
+    """Return why a node's hold is not confirmed, or "" if it is."""
+    return f"On {report.view.node}, {report.hold.obstacle}." if report.hold.obstacle else ""
+
+
+def wait_for_hold(
+    survey: NodeSurvey,
+    name: str,
+    started_at: float,
+    explain: Callable[[NodeReport], str] = explain_hold_obstacle,
+    *,
+    needs_data: bool = False,
+) -> tuple[HoldState, str]:
+    """Hold the service on a node until `explain` finds no obstacle, or the command's time is up.
+
+    Return the last state, with the killed units of all attempts, and the obstacle that remains.
+    Raises `NodeAccessError`.
+    """
     killed_units: set[str] = set()
     announced = ""
     while True:
-        try:
-            report = hold_node(survey, name, needs_data=True)
-        except NodeAccessError as error:
-            return StopResult(publication, name, str(error))
+        report = hold_node(survey, name, needs_data=needs_data)
         killed_units.update(report.hold.killed_units)
-        obstacle = explain_obstacle(report, survey.release.generation, safe_nodes)
+        obstacle = explain(report)
         elapsed = time.monotonic() - started_at
         if not obstacle or elapsed > STOP_TIMEOUT_SECONDS:
-            directories = report.hold.directories
-            return StopResult(publication, name, obstacle, directories, tuple(sorted(killed_units)))
+            return report.hold._replace(killed_units=tuple(sorted(killed_units))), obstacle
         if obstacle != announced:
             survey.session.echo(
                 f"{elapsed:6.1f} s  Waiting up to {STOP_TIMEOUT_SECONDS} s. {obstacle}"
@@ -202,7 +202,7 @@ def explain_obstacle(report: NodeReport, generation: int, safe_nodes: Collection
     if view.role != "active" and view.has_fresh_status:
         return f"{view.node} is not active yet: {view.reason.rstrip('.')}."
     if report.hold.obstacle:
-        return f"On {view.node}, {report.hold.obstacle}."
+        return explain_hold_obstacle(report)
     if view.role != "active":
         return f"On {view.node}, {view.reason}."
     if lagging_nodes := sorted(list_nodes_without_release(view, generation).difference(safe_nodes)):

@@ -269,6 +269,14 @@ def test_stop_drains_nothing_if_the_chosen_node_never_stops(cluster, slow_node, 
     assert cluster.read_release().drained == []
 
 
+@pytest.mark.slow
+def test_waits_before_and_after_the_drain_share_one_time_limit(cluster, slow_node, monkeypatch):
+    monkeypatch.setattr("deploy.operations.stop_service.STOP_TIMEOUT_SECONDS", 1.9)
+    slow_node.extend(["db.service is busy", "db.service is busy", "", "the disk is busy"])
+    result = cluster.run("stop")
+    assert result.exit_code == 1, result.output
+
+
 # ---- The node's side
 
 
