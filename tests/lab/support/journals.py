@@ -1,0 +1,29 @@
+"""Read the nodes' journals after a test has failed, because the lab is taken down afterwards."""
+
+import subprocess
+from contextlib import suppress
+
+from deploy import CommandError
+from deploy.lab.node import build_exec_command
+from deploy.lab.state import require_lab
+
+JOURNAL_COMMAND = ("journalctl", "--no-pager", "--output=short-precise", "--lines=300")
+TIMEOUT_SECONDS = 30
+
+
+def read_journals():
+    """Return the end of the journal of each node that answers, by the node's name."""
+    journals = {}
+    with suppress(CommandError):  # The test may have failed before its lab was up.
+        for node in require_lab().plan.nodes:
+            with suppress(CommandError, subprocess.TimeoutExpired):
+                journals[node.name] = subprocess.run(
+                    build_exec_command(node, JOURNAL_COMMAND),
+                    stdin=subprocess.DEVNULL,
+                    stdout=subprocess.PIPE,
+                    stderr=subprocess.STDOUT,
+                    errors="replace",
+                    timeout=TIMEOUT_SECONDS,
+                    check=False,
+                ).stdout
+    return journals
