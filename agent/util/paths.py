@@ -158,6 +158,8 @@ class Paths:
         self.inhibited_units_dir = self.runtime_dir / "held"
         # This file lists the timers and path units that are paused until a handover.
         self.paused_triggers = self.runtime_dir / "paused"
+        # This file exists if the latest start has had its sentinels started ahead of their units.
+        self.early_sentinels_flag = self.runtime_dir / "early_sentinels"
 
     def _define_start_stop_paths(self) -> None:
         """Set the paths that the agent and stop.sh use to start and stop the service."""

@@ -199,6 +199,7 @@ def test_stop_during_a_long_start_can_hold_only_if_no_node_could_take_over(world
     assert count_early_starts(world) == 0
     world.adopt_release(world.make_release(drained=drained))
     world.run()
+    world.run()  # Another start of the sentinel could erase a stop that has just come.
     assert count_early_starts(world) == (len(drained) == 2)
 
 
@@ -208,6 +209,14 @@ def test_promotion_beside_drained_nodes_notices_a_stop_from_its_first_moment(wor
     world.systemd.state_after_start = "inactive"
     world.run()
     assert count_early_starts(world) >= 1
+
+
+def test_early_sentinels_of_a_former_term_do_not_count_for_a_new_one(world):
+    world.adopt_release(world.make_release(drained=["node2", "node3"]))
+    world.paths.early_sentinels_flag.touch()
+    world.systemd.state_after_start = "activating"
+    world.run()
+    assert count_early_starts(world) == 1
 
 
 @pytest.mark.parametrize("state", ["deactivating", "inactive", "failed"])
