@@ -256,10 +256,6 @@ class EffectExecutor:
         responses = self.peer_client.poll(base_urls, wait_for)
         self.service.collect_status(has_role=self.role != RolePhase.PASSIVE)
         self._requeue_missed_start()
-        # The other nodes may have been drained only after the promotion.
-        is_starting = self.role == RolePhase.STARTING and not self.service.is_status_outdated
-        if is_starting and self._are_peers_drained():
-            self.service.start_early_sentinels()
         return responses
 
     def _are_peers_drained(self) -> bool:
@@ -378,6 +374,10 @@ class EffectExecutor:
         if must_restore_probe:
             return self.create_probe(fence_at)  # The next renewal retries any pending start.
         self._retry_pending_start(fence_at)
+        # The other nodes may have been drained only after the promotion.
+        is_starting = self.role == RolePhase.STARTING and not self.service.is_status_outdated
+        if is_starting and self._are_peers_drained():
+            self.service.start_early_sentinels()
         return not self._was_demoted_meanwhile()
 
     def _retry_pending_start(self, fence_at: float) -> None:

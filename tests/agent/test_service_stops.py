@@ -219,6 +219,19 @@ def test_early_sentinels_of_a_former_term_do_not_count_for_a_new_one(world):
     assert count_early_starts(world) == 1
 
 
+def test_dry_run_starts_no_sentinel(world):
+    world.systemd.state_after_start = "activating"
+    world.run()
+    world.adopt_release(world.make_release(drained=["node2", "node3"]))
+    world.run("--dry-run")
+    assert count_early_starts(world) == 0
+
+
+def test_stop_of_a_running_migration_can_hold(world):
+    world.systemd.properties = {UNIT: {"Type": "oneshot"}}
+    assert query_status(world, {UNIT: "activating"}).early_sentinels == (f"wanted@{UNIT}.target",)
+
+
 @pytest.mark.parametrize("state", ["deactivating", "inactive", "failed"])
 def test_stop_that_has_begun_is_not_hidden_by_an_early_sentinel(world, state):
     assert query_status(world, {UNIT: state}).early_sentinels == ()
