@@ -345,6 +345,7 @@ def test_each_row_has_a_test_in_which_its_claim_is_false():
     list_cases(FALSE_CLAIMS, VERDICT_DIFFERENT)
     + list_cases(MISSING_PRECONDITIONS, VERDICT_SKIPPED),
 )
+@pytest.mark.rotating
 def test_row_does_not_pass_without_seeing_its_claim(world, monkeypatch, function, fault, expected):
     monkeypatch.setattr(node_checks, "PAGE_READY_TIMEOUT_SECONDS", 0)
     monkeypatch.setattr(node_checks, "RECOVERY_TIMEOUT_SECONDS", 1)
