@@ -1,10 +1,10 @@
 """Read the nodes' journals after a test has failed, because the lab is taken down afterwards."""
 
-import subprocess
 from contextlib import suppress
 
 from deploy import CommandError
 from deploy.lab.node import build_exec_command
+from deploy.lab.process import run_checked
 from deploy.lab.state import require_lab
 
 JOURNAL_COMMAND = ("journalctl", "--no-pager", "--output=short-precise", "--lines=300")
@@ -16,14 +16,7 @@ def read_journals():
     journals = {}
     with suppress(CommandError):  # The test may have failed before its lab was up.
         for node in require_lab().plan.nodes:
-            with suppress(CommandError, subprocess.TimeoutExpired):
-                journals[node.name] = subprocess.run(
-                    build_exec_command(node, JOURNAL_COMMAND),
-                    stdin=subprocess.DEVNULL,
-                    stdout=subprocess.PIPE,
-                    stderr=subprocess.STDOUT,
-                    errors="replace",
-                    timeout=TIMEOUT_SECONDS,
-                    check=False,
-                ).stdout
+            with suppress(CommandError):  # The node may be off, or may hang.
+                command = build_exec_command(node, JOURNAL_COMMAND)
+                journals[node.name] = run_checked(command, timeout_seconds=TIMEOUT_SECONDS)
     return journals
