@@ -4,6 +4,7 @@ import pytest
 
 from tests.azure.support.credentials import install_az
 from tests.azure.support.fake_azure.az import SCRIPT
+from tests.support.quick_openssl import quick_openssl  # noqa: F401 - a fixture
 
 
 class AzureModule(pytest.Module):

@@ -31,7 +31,6 @@ def decrypt_published_secrets(operator):
 
 @pytest.mark.parametrize("by_template", [False, True], ids=["azure up", "template"])
 @pytest.mark.parametrize("setup", [SMALL_SETUP, LARGE_SETUP], ids=["small setup", "large setup"])
-@pytest.mark.rotating
 def test_secrets_are_sent_to_azure_only_in_encrypted_form(operator, setup, by_template):
     write_application(operator, setup, SECRETS)
     template = generate_template(operator)

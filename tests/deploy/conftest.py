@@ -9,6 +9,7 @@ import pytest
 from deploy.__main__ import main
 from deploy.util.checkout import DEFAULT_NODES_FILE
 from tests.support.fake_program import fake_program  # noqa: F401 - a fixture
+from tests.support.quick_openssl import quick_openssl  # noqa: F401 - a fixture
 
 
 @pytest.fixture(autouse=True)

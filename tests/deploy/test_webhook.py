@@ -27,6 +27,11 @@ RELEASE_WITHOUT_WEBHOOK = build_first_release(
 )
 
 
+@pytest.fixture(scope="module")
+def quick_openssl():
+    """Leave openssl as it is, so that the text of a released version can be decrypted."""
+
+
 @pytest.fixture
 def key(tmp_path):
     file = tmp_path / "cluster.key"

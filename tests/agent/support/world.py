@@ -17,7 +17,6 @@ import json
 import marshal
 import multiprocessing
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -49,6 +48,7 @@ from tests.agent.support.main_thread import watch_programs
 from tests.support.http_server import CLOSES, NOT_FOUND, SILENT, Page, open_web_servers
 from tests.support.messages import list_reason_codes
 from tests.support.patching import ExistingGlobals
+from tests.support.quick_openssl import QUICK_OPENSSL
 from tests.support.ssh_keys import make_ssh_key
 
 REAL_RUN_COMMAND = loader.run_command
@@ -65,17 +65,6 @@ PERIOD = 4
 SLOW_POLL_SECONDS = 0.5
 PROCESSES = multiprocessing.get_context("forkserver")
 PROCESSES.set_forkserver_preload(["tests.agent.support.world", "tests.agent.support.warm_up"])
-
-
-QUICK_OPENSSL = f"""
-# Run the real openssl with one PBKDF2 iteration instead of 100000, to save time.
-for word; do
-    shift
-    [ "$word" != 100000 ] || word=1
-    set -- "$@" "$word"
-done
-exec {shutil.which("openssl")} "$@"
-"""
 
 
 class Operator:
