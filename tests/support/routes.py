@@ -7,6 +7,7 @@ agent's own client, and reports them on a status page. The first undrained node 
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -28,6 +29,7 @@ from agent.util.paths import Paths
 from deploy.release.application_files import decrypt_checksums, decrypt_secrets
 from deploy.release.edit import build_agent
 from tests.docs.support.documents import CHECKOUT, read_document
+from tests.support.forked_commands import CLIENT_COMMAND, start_fork_server
 from tests.support.http_server import NOT_FOUND, Page, make_status_page, open_web_servers
 from tests.support.ssh_keys import make_ssh_key
 
@@ -36,6 +38,7 @@ COMMAND_SECONDS = 240
 PROGRAM_SCRIPT = """\
 #!/bin/sh
 case "$1" in azure) set -- "$@" $AZURE_OPTIONS ;; esac
+[ -z "$FORK_SERVER" ] || exec {client} "$FORK_SERVER" "$@"
 exec {python} -m deploy "$@"
 """
 SSH_SCRIPT = """\
@@ -77,7 +80,8 @@ class Computer:
         self.own_values = {"billing": CLUSTER}  # These replace the manual's example values.
         programs = home / "bin"
         programs.mkdir()
-        write_program(programs / "active-passive", PROGRAM_SCRIPT.format(python=sys.executable))
+        script = PROGRAM_SCRIPT.format(client=shlex.join(CLIENT_COMMAND), python=sys.executable)
+        write_program(programs / "active-passive", script)
         write_program(programs / "ssh", ssh_script)
         self.environment = environment | {
             "HOME": str(home),
@@ -91,10 +95,12 @@ class Computer:
         """Run a line in a shell with the operator's own values, and return its output."""
         for example, value in self.own_values.items():
             line = line.replace(example, str(value))
+        with_azure = "AZURE_OPTIONS" in self.environment
+        server = start_fork_server(self.environment["PYTHONPATH"], with_azure=with_azure)
         result = subprocess.run(
             ["sh", "-c", line],
             cwd=self.project,
-            env=self.environment,
+            env=self.environment | {"FORK_SERVER": server.address},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
