@@ -58,7 +58,6 @@ def test_no_blob_has_the_text_of_the_build(ann, network, operator):
 @pytest.mark.parametrize(
     ("upload", "command"), [("release.json.sig", ROTATE), ("ledger.zip", PUBLISH)]
 )
-@pytest.mark.rotating
 def test_interrupted_rotation_names_the_command_that_finishes_it(
     ann, network, operator, upload, command
 ):
