@@ -115,15 +115,9 @@ def test_packaged_service_runs_only_on_active_node_despite_restarts(tmp_path, pa
     run_lab("up", f"--cluster-port={CLUSTER_PORT}", "--suite", suite, "--package", package, *setup)
 
     def is_served_by(active):
-        shell = (sys.executable, "-m", "deploy", "lab", "shell")
-        commands = {
-            name: (*shell, name, "systemctl", "is-active", "--quiet", server) for name in NODES
-        }
-        codes = {
-            name: subprocess.run(command, cwd=CHECKOUT, check=False).returncode
-            for name, command in commands.items()
-        }
-        return [name for name in NODES if codes[name] == 0] == [active]
+        show_state = ("systemctl", "show", "--property=ActiveState", "--value", server)
+        states = {name: run_lab("shell", name, *show_state).strip() for name in NODES}
+        return [name for name in NODES if states[name] in ("active", "reloading")] == [active]
 
     wait_for("served by node1", lambda: is_served_by("node1"), 300)
     for name in ("node2", "node3"):
