@@ -13,6 +13,7 @@ import types
 from dataclasses import dataclass, is_dataclass, replace
 from pathlib import Path
 
+from tests.protocol.simulator.agents import replace_fields
 from tests.protocol.simulator.simulation import Simulation
 from tests.support.contexts import with_status
 from tests.support.released import extract_release
@@ -45,6 +46,8 @@ def load_released_agent(commit):
         else:  # The agent was a single file.
             code = (checkout / "agent/loader.py").read_text()
         exec(compile(code, f"loader.py of {commit}", "exec"), module.__dict__)  # noqa: S102
+    if getattr(module, "replace", None) is replace:
+        module.replace = replace_fields
     return module
 
 
