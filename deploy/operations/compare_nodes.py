@@ -3,7 +3,7 @@
 import secrets
 from collections.abc import Iterator, Sequence
 
-from deploy.operations import etc_program, node_program
+from deploy.node_programs import etc_program, node_program
 from deploy.operations.check_report import CheckFinding
 from deploy.operations.local_changes import EtcSnapshot, find_local_changes
 from deploy.operations.missing_packages import find_missing_packages

@@ -21,7 +21,7 @@ import click
 
 from agent.installer.description import CHECK_UNIT
 from deploy import CommandError
-from deploy.operations import node_program
+from deploy.node_programs import node_program
 from deploy.operations.node_access import (
     EXIT_SSH_FAILED,
     PROGRAM_ARGV,

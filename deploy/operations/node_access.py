@@ -25,7 +25,7 @@ from deploy.cluster.nodes_info import read_nodes_info
 from deploy.lab import LAB_STATE_DIR
 from deploy.lab.node import build_exec_command
 from deploy.lab.state import require_lab
-from deploy.operations import node_program
+from deploy.node_programs import node_program
 from deploy.state_dir import StateDir
 from deploy.status.cluster_view import ClusterView, fetch_cluster_view
 from deploy.status.fetch import PARSE_ERRORS, load_cluster_endpoints, sanitize_text

@@ -12,7 +12,7 @@ from typing import Annotated, Any, NamedTuple
 from agent.config.release import Release
 from agent.util.json_codec import from_json
 from deploy import CommandError
-from deploy.operations import hold_program
+from deploy.node_programs import hold_program
 from deploy.operations.apply_release import (
     ClusterSession,
     require_latest_release,

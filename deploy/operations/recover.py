@@ -9,7 +9,7 @@ from agent.config.release import MAX_RELEASE_BYTES, Release, parse_cluster_id
 from agent.config.settings import AgentSettings, build_agent_settings, parse_conf_text
 from agent.installer.parts import PART_BYTES
 from deploy import CommandError
-from deploy.operations import node_program
+from deploy.node_programs import node_program
 from deploy.operations.apply_release import (
     ChangeRequest,
     ClusterSession,

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from agent.config.release import Release
 from agent.protocol.marker import compute_key_id
 from deploy import PROJECT_NAME, CommandError
-from deploy.operations import node_program
+from deploy.node_programs import node_program
 from deploy.operations.apply_release import (
     APPLY_SLACK_SECONDS,
     APPLY_TIMEOUT_PERIODS,

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from agent.config.release import Release
 from agent.util.clocks import format_utc
 from deploy import CommandError
-from deploy.operations import hold_program
+from deploy.node_programs import hold_program
 from deploy.operations.apply_release import ChangeRequest, publish_change, wait_until_applied
 from deploy.operations.eligibility import is_expected_node_active
 from deploy.operations.node_access import NodeAccessError, call_nodes

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from agent.service.systemd import DISK_UNIT, omit_service_check
 from deploy import CommandError
-from deploy.operations import hold_program
+from deploy.node_programs import hold_program
 from deploy.operations.apply_release import publish_change
 from deploy.operations.node_access import NodeAccessError
 from deploy.operations.node_reports import HoldState, NodeReport, NodeSurvey

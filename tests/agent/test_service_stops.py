@@ -10,7 +10,7 @@ import pytest
 
 from agent.installer.description import CHECK_UNIT
 from agent.installer.units import get_drop_in_path
-from deploy.operations import hold_program
+from deploy.node_programs import hold_program
 from tests.agent.support import loader
 from tests.agent.support.node_warnings import list_codes
 

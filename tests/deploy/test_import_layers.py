@@ -33,6 +33,7 @@ LAYERS = {
     "optional features": ("agent.features",),
     "agent entry point": ("agent.loader",),
     "command utilities": ("deploy", "deploy.util"),
+    "programs that are sent to a node": ("deploy.node_programs",),
     "cluster settings and plan": ("deploy.cluster",),
     "releases and stored state": ("deploy.release", "deploy.cloud_init", "deploy.state_dir"),
     "cluster status": ("deploy.status",),
@@ -141,6 +142,12 @@ def test_election_rules_import_no_io_modules(name):
         "shlex",
         "typing",
     }
+
+
+@pytest.mark.parametrize("name", [name for name in MODULES if "node_programs." in name])
+def test_node_program_imports_only_the_standard_library(name):
+    roots = {imported.partition(".")[0] for imported in read_imports(name)}
+    assert roots <= sys.stdlib_module_names
 
 
 # ---- Defaults and start-up time

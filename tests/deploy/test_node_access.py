@@ -12,7 +12,7 @@ from agent.config.keys import read_keys, write_keys
 from agent.util.paths import Paths
 from deploy import CommandError
 from deploy.cluster.settings import Settings
-from deploy.operations import node_program
+from deploy.node_programs import node_program
 from deploy.operations.logs import format_entry, parse_entry
 from deploy.operations.node_access import NodeAccess
 from deploy.operations.replace_key import NodeMilestone, require_working_quorum

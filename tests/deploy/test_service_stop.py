@@ -12,7 +12,7 @@ import pytest
 
 from deploy import CommandError
 from deploy.cli.service import start_command
-from deploy.operations import hold_program
+from deploy.node_programs import hold_program
 from deploy.operations.apply_release import ClusterSession, publish_change
 from deploy.operations.node_reports import HoldState, NodeReport, NodeSurvey
 from deploy.operations.start_service import has_failed_since, is_node_held, is_stop_in_effect
