@@ -39,6 +39,7 @@ from tests.protocol.support.recent_releases import (
     Agent0133,
     Agent014,
     Agent0141,
+    Agent0142,
     PreviousAgent,
 )
 from tests.protocol.support.releases import make_release
@@ -194,6 +195,7 @@ def simulate_mixed_cluster(seed, seconds, agent=AGENT, release=Agent02, stop_sec
         (Agent0133, 10),
         pytest.param(Agent014, 10, marks=pytest.mark.long),
         pytest.param(Agent0141, 10, marks=pytest.mark.long),
+        pytest.param(Agent0142, 10, marks=pytest.mark.long),
         (PreviousAgent, 0),
         (PreviousAgent, 10),
     ],
