@@ -1,4 +1,4 @@
-"""Paste the commands of "Restore a snapshot" in docs/disk.md into a shell, with a fake `az`."""
+"""Paste the commands of "Restore a snapshot" in docs/backups.md into a shell, with a fake `az`."""
 
 import json
 import os
@@ -26,7 +26,7 @@ SHELLS = {
 
 
 def read_blocks(heading):
-    section = read_document("docs/disk.md").split(f"# {heading}\n")[1].split("\n#")[0]
+    section = read_document("docs/backups.md").split(f"# {heading}\n")[1].split("\n#")[0]
     return [textwrap.dedent(block) for block in FENCED_BLOCK.findall(section)]
 
 

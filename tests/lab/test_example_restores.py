@@ -10,7 +10,7 @@ import pytest
 from deploy.lab import LOAD_BALANCER_IP
 from tests.lab.support.applications import mariadb, postgresql
 from tests.lab.support.disk_lab import SLOW_SECONDS, run_script, succeeds, wait_until_active
-from tests.lab.support.example_pages import create_example_lab, read_blocks, run_block
+from tests.lab.support.example_pages import create_example_lab, read_blocks, run_block, stop_service
 from tests.lab.support.marks import with_no_lab
 
 pytestmark = pytest.mark.long
@@ -62,14 +62,14 @@ def damage_database(lab, name):
 def restore_backup(lab, *, is_dump):
     """Follow the page's steps, and assert that they keep the damaged data."""
     stop, move_aside, unpack, start_empty_server, load_dump, start = read_blocks("Restore a backup")
-    node = re.search(r"active-passive shell (node\d)", run_block(stop))[1]
-    output = run_block(move_aside.replace("node1", node))
+    node = stop_service(stop)
+    output = run_block(move_aside, node)
     if is_dump:
-        run_block(start_empty_server.replace("node1", node))
+        run_block(start_empty_server, node)
         assert not succeeds(lab, node, "ss -Hltn | grep -E ':(3306|5432) '"), "clients can connect"
-        run_block(load_dump.replace("node1", node))
+        run_block(load_dump, node)
     else:
-        run_block(unpack.replace("node1", node))
+        run_block(unpack, node)
     aside = re.search(r"/\S+/damaged-\w+", output)[0]
     assert succeeds(lab, node, f"grep -rqF '{DAMAGE}' {aside}")
     run_block(start)
@@ -82,8 +82,14 @@ def test_damaged_database_is_restored_from_files_and_from_dump(name, tmp_path, m
     client = CLIENTS[name]
     with create_example_lab(name, tmp_path, monkeypatch).run() as lab:
         insert_rows(lab, client, ROWS)
-        for block in read_blocks("Make a dump") + read_blocks("Copy the data files"):
-            run_block(block)
+        (dump,) = read_blocks("Make a dump")
+        run_block(dump)
+        stop, copy_files, start = read_blocks("Copy the data files")
+        node = stop_service(stop)
+        run_block(copy_files, node)
+        # On a passive node, the command must fail and leave the good archive for the restore below.
+        run_block(f"! {{ {copy_files} }}", min(lab.nodes.keys() - {node}))
+        run_block(start)
 
         for is_dump in (False, True):
             insert_rows(lab, client, {LATER_ROW})

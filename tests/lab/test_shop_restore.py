@@ -8,7 +8,7 @@ import pytest
 from deploy.lab import LOAD_BALANCER_IP
 from tests.lab.support.applications import shop
 from tests.lab.support.disk_lab import SLOW_SECONDS, run_script, succeeds
-from tests.lab.support.example_pages import create_example_lab, read_blocks, run_block
+from tests.lab.support.example_pages import create_example_lab, read_blocks, run_block, stop_service
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.service_lab import run_slow_command, start_command
 from tests.lab.support.slow_recovery import DATA_DIR, INSTANCE, run_sql
@@ -18,11 +18,6 @@ pytestmark = pytest.mark.long
 ORDERS = set(range(1, 5001))
 BAD_MIGRATION = "TRUNCATE orders; CREATE TABLE items (number BIGINT REFERENCES orders)"
 PAUSE_AFTER_ORDERS = r"sed -i '/^\\\.$/a SELECT pg_sleep(600);' /var/lib/postgresql/shop.sql"
-
-
-def stop(block):
-    """Run the page's `stop`, and return the node that it names."""
-    return re.search(r"active-passive shell (node\d)", run_block(block))[1]
 
 
 def assert_clients_read_all_orders(lab):
@@ -48,14 +43,14 @@ def test_shop_is_restored_from_a_dump_although_a_node_is_lost_halfway(tmp_path, 
 
         # A migration has gone wrong, and PostgreSQL itself is healthy.
         run_sql(lab, "node1", BAD_MIGRATION)
-        assert stop(stop_block) == "node1"
-        run_block(start_database)
+        assert stop_service(stop_block) == "node1"
+        run_block(start_database, "node1")
         assert not succeeds(lab, "node1", "systemctl is-active nginx shop worker nightly.timer")
         # The upload of the dump was interrupted between two orders.
         run_script(lab, "node1", "sed -i '/^2500\t/q' /var/lib/postgresql/shop.sql")
-        assert "nothing was changed" in run_block(f"! {load.strip()} 2>&1")
-        run_block(upload)
-        run_block(load)
+        assert "nothing was changed" in run_block(f"! {load.strip()} 2>&1", "node1")
+        run_block(upload, "node1")
+        run_block(load, "node1")
         run_block(start)
         assert_clients_read_all_orders(lab)
 
@@ -67,10 +62,10 @@ def test_shop_is_restored_from_a_dump_although_a_node_is_lost_halfway(tmp_path, 
 
         lab.wait_for("`status` suspects the data", points_to_the_manual, SLOW_SECONDS)
         print(start_command("status").communicate()[0])
-        first = stop(stop_block)
+        first = stop_service(stop_block)
         run_slow_command("status", code=3)
         assert not succeeds(lab, first, f"systemctl start {INSTANCE}")
-        run_block(recreate.replace("node1", first))
+        run_block(recreate, first)
         run_script(lab, first, PAUSE_AFTER_ORDERS)
         restore = ["systemd-run", "--uid=postgres", "sh", "/opt/shop/restore.sh"]
         lab.shell(first, *restore)
@@ -83,11 +78,11 @@ def test_shop_is_restored_from_a_dump_although_a_node_is_lost_halfway(tmp_path, 
         for name in set(lab.nodes) - {first}:
             assert not succeeds(lab, name, "pgrep --euid postgres,shop")
 
-        second = stop(stop_block)
+        second = stop_service(stop_block)
         assert second != first
         assert not succeeds(lab, second, "pgrep --euid postgres,shop")
         for block in (upload, start_database, load):
-            run_block(block.replace("node1", second))
+            run_block(block, second)
         assert first in run_block(start).partition("warning: ")[2]
         assert_clients_read_all_orders(lab)
 

@@ -11,6 +11,7 @@ umask 022
 password=$(cat /etc/credstore/db-password)
 # Only the hash reaches SQL, so the password needs no quoting and appears in no log.
 hash=$(printf %s "$password" | openssl sha1 -binary | sha1sum | cut -c -40 | tr a-f A-F)
+# Add your own statements below the GRANT, because MariaDB skips the rest after an error.
 cat > "$directory/init.sql" <<END
 CREATE DATABASE IF NOT EXISTS app;
 GRANT ALL ON app.* TO app IDENTIFIED BY PASSWORD '*$hash';

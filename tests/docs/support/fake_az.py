@@ -16,7 +16,7 @@ OPTIONS_BY_COMMAND = {
     "disk delete": "resource-group name",
     "disk show": "resource-group name query",
     "lock delete": "resource-group name resource resource-type",
-    "snapshot create": "resource-group name source incremental",
+    "snapshot create": "resource-group name source sku incremental",
     "snapshot list": "resource-group",
     "snapshot show": "resource-group name query",
     "vm disk detach": "resource-group name vm-name",

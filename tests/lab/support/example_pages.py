@@ -23,18 +23,24 @@ def create_example_lab(name, tmp_path, monkeypatch):
     return ServiceLab(directory, applications.choose_example_suite(name))
 
 
-def read_blocks(heading):
-    """Return the fenced code blocks between a heading of the README and the next heading."""
-    _, section = re.split(rf"(?m)^#+ {re.escape(heading)}$", Path("README.md").read_text())
+def read_blocks(heading, page="README.md"):
+    """Return the fenced code blocks between a heading of a page and the next heading."""
+    _, section = re.split(rf"(?m)^#+ {re.escape(heading)}$", Path(page).read_text())
     section = re.split(r"(?m)^#+ ", section)[0]
     return [textwrap.dedent(block) for block in FENCED_BLOCK.findall(section)]
 
 
-def run_block(block):
+def run_block(block, node="NODE"):
     """Run shell commands that call `active-passive`, assert success, and return their output."""
+    block = block.replace("NODE", node)
     with TemporaryDirectory() as directory:
         write_program(Path(directory, "active-passive"), PROGRAM)
         command = ["env", f"PATH={directory}:{os.environ['PATH']}", "sh", "-ec", block]
         output = run_and_check(command, checkout=Path.cwd(), timeout_seconds=ROLLOUT_SECONDS)
     print(f"$ {block.strip()}\n{output}", flush=True)
     return output
+
+
+def stop_service(block):
+    """Run a page's `stop` command, and return the node that it names."""
+    return re.search(r"active-passive shell (node\d)", run_block(block))[1]
