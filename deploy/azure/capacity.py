@@ -58,6 +58,12 @@ They are never suggested, because Azure deallocates such VMs on that date. See
 https://learn.microsoft.com/azure/virtual-machines/sizes/lifecycle/retirements-and-capacity-restrictions
 """
 
+SPECIALIZED_SIZE_PATTERN = re.compile(r"Standard_(FX|[HLMN]|[A-Z]+\d+-).*")
+"""Matches the VM sizes that cost far more than others with as many usable cores.
+
+They have GPUs or FPGAs, are built for HPC, storage or large memory, or have constrained cores.
+"""
+
 FALLBACK_REGIONS = (Settings.region, "northeurope", "francecentral")
 """The regions that are checked as alternatives if no policy lists the allowed ones."""
 
@@ -213,7 +219,7 @@ class Capacity(NamedTuple):
 
         In place of the default size, those at least as large with up to twice its cores come first.
         If the operator chose the current size, or other nodes have it, smaller sizes come last.
-        Sizes that Azure retires are left out. Quotas are not considered.
+        Specialized sizes and those that Azure retires are left out. Quotas are not considered.
         """
         current_names = {node.size for node in self.nodes}
         is_explicit = "size" in self.cluster.settings.explicit_names
@@ -249,6 +255,7 @@ class Capacity(NamedTuple):
             and zones <= size.zones
             and controllers <= size.disk_controllers
             and not RETIRING_SIZE_PATTERN.fullmatch(name)
+            and not SPECIALIZED_SIZE_PATTERN.fullmatch(name)
         ]
         return sorted(candidates, key=rank_size)
 

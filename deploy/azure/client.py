@@ -603,13 +603,13 @@ def parse_vm_size(sku: Body) -> VmSize:
     capabilities = {entry["name"]: entry["value"] for entry in sku.get("capabilities", [])}
     supports_generation_2 = "V2" in capabilities.get("HyperVGenerations", "")
     is_trusted_launch_disabled = capabilities.get("TrustedLaunchDisabled") == "True"
-    cores = capabilities.get("vCPUsAvailable") or capabilities.get("vCPUs")
     # Sizes with a local NVMe disk report a resource volume of 0.
     local_disk_keys = ("MaxResourceVolumeMB", "NvmeDiskSizeInMiB")
     return VmSize(
         zones=frozenset(parse_allowed_zones(sku)),
         family=str(sku.get("family", "")).lower(),
-        cores=int(cores or 0),
+        # A constrained size has fewer `vCPUsAvailable`, but its price and quota follow `vCPUs`.
+        cores=int(capabilities.get("vCPUs") or 0),
         memory_gib=float(capabilities.get("MemoryGB", "0")),
         architecture=capabilities.get("CpuArchitectureType", "x64"),
         hyperv_generations=parse_capability_list(capabilities.get("HyperVGenerations", "V1")),
