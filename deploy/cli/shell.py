@@ -6,6 +6,8 @@ from pathlib import Path
 
 import click
 
+from agent.disk.mounts import EMPTY_TMPFS_SOURCE
+from agent.disk.path_rules import MOUNT_POINT
 from deploy import CommandError
 from deploy.cli.cluster_selection import cluster_option
 from deploy.cli.options import DURATION_TYPE
@@ -17,6 +19,19 @@ from deploy.operations.node_access import (
     open_node_access,
     select_nodes,
 )
+
+PASSIVE_NOTICE = (
+    "This node is passive, so the shared directories are empty here. For the data, use"
+    " `active-passive shell active`."
+)
+# Reading the mount table cannot hang, unlike a look into a directory on a failing disk.
+LOGIN_SCRIPT = f"""
+mounts=/proc/self/mountinfo
+if grep -qs ' tmpfs {EMPTY_TMPFS_SOURCE} ' $mounts && ! grep -qs ' {MOUNT_POINT} ' $mounts; then
+    echo '{PASSIVE_NOTICE}' >&2
+fi
+exec bash --login
+"""
 
 
 @click.command("shell")
@@ -45,6 +60,7 @@ def shell_command(selector: str, command: tuple[str, ...], state_dir: Path) -> N
     if access.is_lab:
         require_root_and_tools()  # The rerun under sudo would repeat any earlier output.
     use_terminal = is_single and sys.stdin.isatty() and sys.stdout.isatty()
+    login = ("sh", "-c", LOGIN_SCRIPT) if use_terminal else ("bash", "--login")
     exit_codes = []
     for name in names:
         if not is_single:
@@ -52,7 +68,7 @@ def shell_command(selector: str, command: tuple[str, ...], state_dir: Path) -> N
         try:
             exit_code = access.run(
                 name,
-                command or ("bash", "--login"),
+                command or login,
                 use_terminal=use_terminal,
                 stdin=None if is_single else subprocess.DEVNULL,
             )
