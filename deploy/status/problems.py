@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 
 from deploy.status.compat_0_12 import correct_legacy_advice
 from deploy.status.contact_problems import SYSTEM_DISK_CODES, find_contact_problems
+from deploy.status.differing_units import find_differing_units
 from deploy.status.fetch import ClusterEndpoints
 from deploy.status.hints import (
     NODE_COMMAND_PATTERN,
@@ -61,6 +62,7 @@ def _find_node_problems(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) ->
     """Return the problems that the nodes report or have, merged, sorted and worded."""
     current_nodes = [node for node in omit_effects_of_stop(nodes) if node.has_fresh_status]
     reports = [*find_contact_problems(cluster, nodes), *find_leftover_holds(nodes)]
+    reports += find_differing_units(current_nodes)
     reports += find_reported_problems(current_nodes)
     # A missing quorum or standby is worth its own paragraph only if nothing else explains it.
     if not any(report.can_cause_outage for report in reports):
