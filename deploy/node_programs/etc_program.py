@@ -1,4 +1,4 @@
-"""The node program that fingerprints a node's accounts and the configuration of its service.
+"""The node program that fingerprints a node's accounts, certificates and service configuration.
 
 `NodeAccess.call` runs it as root, so only the standard library is available. Neither the content of
 a file nor a password hash leaves the node. A fingerprint is an HMAC, whose key is used for one
@@ -25,6 +25,16 @@ IGNORED_NAME_PATTERN = re.compile(
     r"bootstrap(\.conf)?|.*(~|\.(bak|old|orig|save|sw[op]|lock|pid|tmp|dpkg-\w+|ucf-\w+))"
 )
 """Matches the agent's own files, and the backups and locks of editors, dpkg and servers."""
+TLS_DIRECTORIES = {"/etc/ssl", "/etc/letsencrypt"}
+GENERATED_PATH_PATTERN = re.compile(
+    r"""/etc/ssl/certs/(ca-certificates\.crt | java | [0-9a-f]{8}\.r?\d+)
+    | /etc/ssl/\w+/ssl-cert-snakeoil\.\w+
+    | /etc/letsencrypt/(accounts | archive | csr | keys)""",
+    re.VERBOSE,
+)
+"""Matches CA bundles, hash links, Debian's self-signed pair, and certbot's own records."""
+DISTRIBUTION_CA_DIR = "/usr/share/ca-certificates"
+CERTIFICATE_SUFFIXES = (".cer", ".crt", ".der", ".jks", ".key", ".p12", ".pem", ".pfx")
 COMMENT_PATTERN = re.compile(rb"^[ \t]*(#.*)?(\n|\Z)", re.MULTILINE)
 PASSWORD_CHANGE_PATTERN = r"^pam_unix\(\S+:chauthtok\): password changed for (\S+)$"  # noqa: S105
 
@@ -108,28 +118,65 @@ def list_mount_points() -> list[str]:
     return [path for path in mount_points if path.startswith("/etc/")]
 
 
+def is_mounted(path: Path, mount_points: list[str]) -> bool:
+    """Return whether a path is at or below one of the mount points."""
+    return any(path.is_relative_to(ROOT / mount_point[1:]) for mount_point in mount_points)
+
+
+def iter_paths(names: set[str], mount_points: list[str]) -> Iterator[tuple[str, Path]]:
+    """Yield the files and symbolic links at and below the named paths, each with its name.
+
+    Mount points are not crossed, and generated files are left out.
+    """
+    pending = sorted(names)
+    while pending:
+        name = pending.pop()
+        path = ROOT / name.lstrip("/")
+        is_ignored = IGNORED_NAME_PATTERN.fullmatch(path.name)
+        if is_ignored or GENERATED_PATH_PATTERN.fullmatch(name) or is_mounted(path, mount_points):
+            continue
+        with contextlib.suppress(FileNotFoundError):
+            if path.is_symlink():
+                if not path.readlink().is_relative_to(DISTRIBUTION_CA_DIR):
+                    yield name, path
+            elif path.is_dir():
+                pending += {f"{name}/{child.name}" for child in path.iterdir()} - names
+            elif path.is_file():
+                yield name, path
+
+
 def iter_files(paths: set[str], mount_points: list[str], nodes: list[str]) -> Iterator[Setting]:
-    """Yield the files and symbolic links at and below the paths, without crossing mount points.
+    """Yield the files and symbolic links at and below the paths.
 
     Comments are dropped, because they vary with the version of the package that wrote a file. The
     nodes' names are dropped, because packages such as Postfix write the host name into their files.
     """
     node_pattern = b"|".join(re.escape(node.encode()) for node in sorted(nodes, reverse=True))
-    pending = sorted(paths)
-    while pending:
-        name = pending.pop()
-        path = ROOT / name.lstrip("/")
-        is_mounted = any(Path(name).is_relative_to(mount_point) for mount_point in mount_points)
-        if is_mounted or IGNORED_NAME_PATTERN.fullmatch(path.name):
-            continue
+    for name, path in iter_paths(paths, mount_points):
         with contextlib.suppress(FileNotFoundError):
             if path.is_symlink():
                 yield name, os.fsencode(path.readlink()), [path.lstat().st_mtime]
-            elif path.is_dir():
-                pending += {f"{name}/{child.name}" for child in path.iterdir()} - paths
-            elif path.is_file():
+            else:
                 content = re.sub(node_pattern, b"", COMMENT_PATTERN.sub(b"", read_start(path)))
                 yield name, content, [path.stat().st_mtime]
+
+
+def iter_certificates(paths: set[str], mount_points: list[str]) -> Iterator[tuple[str, bytes]]:
+    """Yield the name and content of each certificate and key at and below the paths.
+
+    certbot's links have the same targets for different certificates, so a link within /etc is
+    followed. A link to a generated file, or out of the node's own /etc, has no content.
+    """
+    for name, path in iter_paths(paths, mount_points):
+        target = Path(os.path.realpath(path))
+        is_comparable = (
+            target.is_relative_to(ROOT / "etc")
+            and not GENERATED_PATH_PATTERN.fullmatch(f"/{target.relative_to(ROOT)}")
+            and not is_mounted(target, mount_points)
+        )
+        content = read_start(target) if is_comparable and target.is_file() else b""
+        if name.endswith(CERTIFICATE_SUFFIXES) or content.startswith(b"-----BEGIN "):
+            yield name, content
 
 
 def find_password_changes() -> dict[str, list[float]]:
@@ -183,12 +230,21 @@ def iter_accounts() -> Iterator[Setting]:
 
 def read_fingerprints(
     key: str, nodes: list[str]
-) -> tuple[float, dict[str, str], list[str], dict[str, tuple[str, list[float]]]]:
+) -> tuple[float, dict[str, str], list[str], dict[str, str], dict[str, tuple[str, list[float]]]]:
     """Return the fields of `local_changes.EtcSnapshot`, given the names of the cluster's nodes."""
+
+    def compute_fingerprint(value: bytes) -> str:
+        return hmac.new(key.encode(), value, "sha256").hexdigest()[:16]
+
     paths, versions = find_configuration()
     mount_points = list_mount_points()
-    settings = {}
-    for name, value, changes in (*iter_accounts(), *iter_files(paths, mount_points, nodes)):
-        fingerprint = hmac.new(key.encode(), value, "sha256").hexdigest()[:16]
-        settings[name] = (fingerprint, changes)
-    return find_installation_time(), versions, mount_points, settings
+    certificates = {
+        name: compute_fingerprint(content)
+        for name, content in iter_certificates(paths | TLS_DIRECTORIES, mount_points)
+    }
+    settings = {
+        name: (compute_fingerprint(value), changes)
+        for name, value, changes in (*iter_accounts(), *iter_files(paths, mount_points, nodes))
+        if name not in certificates
+    }
+    return find_installation_time(), versions, mount_points, certificates, settings

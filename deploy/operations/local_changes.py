@@ -1,4 +1,4 @@
-"""Find the accounts and configuration files that somebody has changed on the active node alone."""
+"""Find the accounts, files and certificates that somebody has changed on the active node alone."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import PurePosixPath
@@ -25,6 +25,11 @@ FILE_REMEDY = (
     " it to `secrets` instead, and copy it from /etc/credstore in your setup script. To drop a"
     " change, undo it on the active node."
 )
+CERTIFICATE_ADVICE = (
+    "After a failover, your service may not start, or may present an old certificate. To give the"
+    " files to all nodes, add them to `secrets`, copy them from /etc/credstore in your setup"
+    f' script, and {PUBLISH}. See "Install a certificate" in docs/certificates.md.'
+)
 
 
 class EtcSnapshot(NamedTuple):
@@ -33,6 +38,7 @@ class EtcSnapshot(NamedTuple):
     installed_at: float  # This is when the node last finished installing the service.
     versions: Mapping[str, str]  # An update of one of these packages may change the files.
     mount_points: list[str]
+    certificates: Mapping[str, str]  # The fingerprint of each certificate and key, by its path.
     settings: Mapping[str, tuple[str, list[float]]]
     """The fingerprint of each setting, and the known times at which the setting has changed."""
 
@@ -44,6 +50,10 @@ class EtcSnapshot(NamedTuple):
         """Return the times after `since` at which a setting has changed."""
         times = self.settings[name][1] if name in self.settings else []
         return [time for time in times if time > since]
+
+    def is_shared(self, name: str) -> bool:
+        """Return whether a path is on the shared disk, given that this is the active node."""
+        return any(map(PurePosixPath(name).is_relative_to, self.mount_points))
 
     def has_same_versions(self, other: "EtcSnapshot") -> bool:
         """Return whether the packages that both nodes have are at the same versions."""
@@ -74,7 +84,7 @@ def list_agreed_settings(active: EtcSnapshot, standbys: Sequence[EtcSnapshot]) -
         return set()
     anywhere = {name for standby in standbys for name in standby.settings}
     everywhere = anywhere.intersection(*(standby.settings for standby in standbys))
-    # Some generated files have another name on each node, as the links in /etc/ssl/certs do.
+    # Some generated files have another name on each node, as OpenSSL's hash links do.
     irregular_dirs = {PurePosixPath(name).parent for name in anywhere - everywhere if is_file(name)}
     lacking = {
         name
@@ -87,6 +97,26 @@ def list_agreed_settings(active: EtcSnapshot, standbys: Sequence[EtcSnapshot]) -
         if len({standby.get_fingerprint(name) for standby in standbys}) == 1
     }
     return lacking | equal
+
+
+def list_missing_certificates(
+    active: str, standby: str, snapshots: Mapping[str, EtcSnapshot]
+) -> list[str]:
+    """Return the active node's certificates and keys that a standby lacks, or has an old copy of.
+
+    Each node may have a certificate of its own, at the same path or at one with the node's name.
+    So another content counts only if a second standby has the same one.
+    """
+    present = snapshots[standby].certificates
+    others = [snapshots[node].certificates for node in snapshots.keys() - {active, standby}]
+    missing = []
+    for name, fingerprint in sorted(snapshots[active].certificates.items()):
+        if name not in present:
+            if name.replace(active, standby) not in present:
+                missing.append(name)
+        elif present[name] != fingerprint and present[name] in (each.get(name) for each in others):
+            missing.append(name)
+    return missing
 
 
 def is_file(name: str) -> bool:
@@ -117,10 +147,24 @@ def find_local_changes(
             if reference.get_fingerprint(name) != snapshot.get_fingerprint(name)
             and (name in agreed or has_extra_change(name, reference, snapshot))
             # A standby sees its unused local copy of a directory that is on the shared disk.
-            and not any(map(PurePosixPath(name).is_relative_to, reference.mount_points))
+            and not reference.is_shared(name)
         ]
         for finding in build_advice(active, names):
             yield node, finding
+        if certificates := list_missing_certificates(active, node, {active: reference, **standbys}):
+            advice = (
+                f"Advice: the active node {active} has certificates or keys that are missing here:"
+                f" {format_listing(certificates)}.\n  {CERTIFICATE_ADVICE}"
+            )
+            yield node, CheckFinding(advice, is_problem=False)
+
+
+def format_listing(names: Sequence[str]) -> str:
+    """Return the first few names without control characters, and the number of the others."""
+    listing = ", ".join(map(sanitize_text, names[:MAX_LISTED_NAMES]))
+    if len(names) > MAX_LISTED_NAMES:
+        listing += f" and {len(names) - MAX_LISTED_NAMES} more"
+    return listing
 
 
 def build_advice(active: str, names: Sequence[str]) -> Iterator[CheckFinding]:
@@ -135,12 +179,9 @@ def build_advice(active: str, names: Sequence[str]) -> Iterator[CheckFinding]:
     ):
         if not changed:
             continue
-        listing = ", ".join(map(sanitize_text, changed[:MAX_LISTED_NAMES]))
-        if len(changed) > MAX_LISTED_NAMES:
-            listing += f" and {len(changed) - MAX_LISTED_NAMES} more"
         advice = (
             f"Advice: the active node {active} has changes to its {kind} that are missing here:"
-            f" {listing}.\n  After a failover, your service would run without these changes."
-            f" {remedy}"
+            f" {format_listing(changed)}.\n  After a failover, your service would run without these"
+            f" changes. {remedy}"
         )
         yield CheckFinding(advice, is_problem=False)

@@ -252,3 +252,87 @@ def test_changes_on_all_nodes_are_not_named_after_a_standby_was_installed_again(
         append(root / "etc/mysql/debian.cnf", "written = by an update\n")
     finish_rollout(nodes[1:2])
     assert_silence(cluster)
+
+
+def write_pem(root, path, content):
+    """Write a certificate with an old date, as `cp --preserve` does."""
+    file = root / path[1:]
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(f"-----BEGIN CERTIFICATE-----\n{content}\n-----END CERTIFICATE-----\n")
+    os.utime(file, (INSTALLED_AT - DAY_SECONDS,) * 2)
+
+
+def link(root, path, target):
+    file = root / path[1:]
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.unlink(missing_ok=True)
+    file.symlink_to(target)
+
+
+def run_certbot(root, domain, serial):
+    """Write what certbot leaves after it has obtained its `serial`th certificate for a domain."""
+    archived = f"archive/{domain}/privkey{serial}.pem"
+    write_pem(root, f"/etc/letsencrypt/{archived}", os.urandom(8).hex())
+    write_pem(root, f"/etc/letsencrypt/keys/000{serial}_key-certbot.pem", os.urandom(8).hex())
+    link(root, f"/etc/letsencrypt/live/{domain}/privkey.pem", f"../../{archived}")
+    append(root / f"etc/letsencrypt/renewal/{domain}.conf", f"account = {root.name}\n")
+
+
+@pytest.mark.parametrize("is_standby_down", [False, True])
+def test_certificates_that_only_the_active_node_has_are_named(cluster, nodes, is_standby_down):
+    paths = ["/etc/ssl/certs/db.crt", "/etc/ssl/private/db-key", "/etc/mysql/server.pem"]
+    for path in paths:
+        write_pem(nodes[0], path, "swordfish")
+    run_certbot(nodes[0], "db.example.com", 1)
+    paths.append("/etc/letsencrypt/live/db.example.com/privkey.pem")
+    if is_standby_down:
+        shutil.rmtree(nodes[1])
+        output = cluster.run(check_command).output
+    else:
+        output = assert_advice(cluster)
+    assert_names(output, "node3:", "docs/certificates.md", *paths)
+    assert output.count("Advice") == 1
+    assert "archive" not in output
+    assert "swordfish" not in (nodes[0] / "answer").read_text()
+
+
+def test_certificate_that_was_renewed_on_the_active_node_alone_is_named(cluster, nodes):
+    for root in nodes:
+        write_pem(root, "/etc/ssl/certs/db.crt", "old")
+    assert_silence(cluster)
+    write_pem(nodes[0], "/etc/ssl/certs/db.crt", "new")
+    assert_advice(cluster, "/etc/ssl/certs/db.crt")
+
+
+def test_nodes_that_each_get_and_renew_their_own_certificate_are_healthy(cluster, nodes):
+    for root in nodes:
+        run_certbot(root, f"{root.name}.example.com", 1)
+        run_certbot(root, "db.example.com", 1)
+        write_pem(root, "/etc/mysql/server.pem", root.name)
+    run_certbot(nodes[0], "db.example.com", 2)
+    append(nodes[0] / "etc/mysql/server.pem", "renewed just now\n")
+    assert_silence(cluster)
+
+
+def test_generated_certificates_of_a_replaced_node_are_ignored(cluster, nodes):
+    """The bundle and the links depend on the versions of ca-certificates that a node has had."""
+    for root in nodes:
+        install(root, "ca-certificates", paths=["/etc/ssl", "/etc/ssl/certs"])
+        edit(root / "etc/bootstrap/setup/service.json", "mariadb-server", "ca-certificates")
+        write_pem(root, "/etc/ssl/certs/ca-certificates.crt", root == nodes[0])
+        link(root, "/etc/postfix/trusted.pem", "../ssl/certs/ca-certificates.crt")
+    link(nodes[0], "/etc/ssl/certs/Root.pem", "/usr/share/ca-certificates/mozilla/Root.crt")
+    link(nodes[0], "/etc/ssl/certs/0a1b2c3d.0", "Root.pem")
+    write_pem(nodes[0], "/etc/ssl/private/ssl-cert-snakeoil.key", "from the image")
+    assert_silence(cluster)
+
+
+def test_certificates_on_the_shared_disk_are_healthy(cluster, nodes):
+    append(nodes[0] / "proc/self/mountinfo", "90 20 8:16 /a /etc/letsencrypt rw - ext4 sdb rw\n")
+    run_certbot(nodes[0], "db.example.com", 1)
+    write_pem(nodes[0], "/srv/active/db.crt", "shared")
+    for root in nodes:
+        append(root / "proc/self/mountinfo", "80 20 0:1 / /etc/letsencrypt ro - tmpfs cover ro\n")
+        link(root, "/etc/ssl/db.crt", "../../srv/active/db.crt")
+        link(root, "/etc/ssl/db.key", "../letsencrypt/live/db.example.com/privkey.pem")
+    assert_silence(cluster)
