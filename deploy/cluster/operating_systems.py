@@ -17,6 +17,7 @@ class OperatingSystem(NamedTuple):
         return f"{self.distribution.title()} {self.version}"
 
 
+DEBIAN_12 = OperatingSystem("debian", "12", "bookworm", "Debian:debian-12:12-gen2:latest")
 DEBIAN_13 = OperatingSystem("debian", "13", "trixie", "Debian:debian-13:13-gen2:latest")
 UBUNTU_24_04 = OperatingSystem(
     "ubuntu", "24.04", "noble", "Canonical:ubuntu-24_04-lts:server:latest"
@@ -25,7 +26,7 @@ UBUNTU_26_04 = OperatingSystem(
     "ubuntu", "26.04", "resolute", "Canonical:ubuntu-26_04-lts:server:latest"
 )
 OPERATING_SYSTEMS = (
-    OperatingSystem("debian", "12", "bookworm", "Debian:debian-12:12-gen2:latest"),
+    DEBIAN_12,
     DEBIAN_13,
     OperatingSystem(
         "ubuntu", "22.04", "jammy", "Canonical:0001-com-ubuntu-server-jammy:22_04-lts-gen2:latest"
@@ -33,6 +34,8 @@ OPERATING_SYSTEMS = (
     UBUNTU_24_04,
     UBUNTU_26_04,
 )
+TESTED_SYSTEMS = (DEBIAN_12, DEBIAN_13)
+"""The releases that this project's tests boot."""
 
 
 def find_image_system(image: str) -> OperatingSystem | None:

@@ -22,7 +22,7 @@ from deploy.cluster.plan import (
 )
 from deploy.cluster.ports import format_number_ranges, format_ports
 from deploy.cluster.settings import Settings
-from deploy.display.production import describe_production_gaps
+from deploy.display.production import describe_production_gaps, describe_untested_image
 
 
 def print_plan(plan: Plan, console: Console) -> None:
@@ -35,6 +35,9 @@ def print_plan(plan: Plan, console: Console) -> None:
     console.print(render_firewall_table(plan))
     for line in describe_production_gaps(plan):
         console.print(line)
+    image_notice = describe_untested_image(plan.settings.image)
+    if image_notice and not uses_existing_vms(plan):
+        console.print(image_notice)
     if plan.settings.disk_gib and uses_existing_vms(plan):
         console.print(describe_required_disk(plan.settings))
 

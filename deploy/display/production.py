@@ -5,6 +5,7 @@ from collections.abc import Iterator
 
 from agent.config.release import Release
 from agent.config.settings import format_setting_value
+from deploy.cluster.operating_systems import DEBIAN_13, TESTED_SYSTEMS, find_image_system
 from deploy.cluster.plan import Plan
 from deploy.cluster.ports import Port, format_ports
 from deploy.cluster.settings import INTERNET
@@ -54,6 +55,18 @@ def describe_production_gaps(plan: Plan, release: Release | None = None) -> list
     if plan.settings.frontend == "internal" or plan.settings.subnet:
         lines.append(VIRTUAL_NETWORK_NOTICE)
     return lines
+
+
+def describe_untested_image(image: str) -> str:
+    """Return a notice if no test has booted the operating system of an image, or else ""."""
+    system = find_image_system(image)
+    if system in TESTED_SYSTEMS:
+        return ""
+    tested_names = " and ".join(map(str, TESTED_SYSTEMS))
+    return (
+        f"This project's tests have booted {tested_names}, but not {system or image}. To give a"
+        f' new cluster a tested system, set image = "{DEBIAN_13.image}".'
+    )
 
 
 def find_operational_gaps(plan: Plan, release: Release | None) -> Iterator[str]:

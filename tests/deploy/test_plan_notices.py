@@ -9,11 +9,16 @@ from click.testing import CliRunner
 from deploy import CommandError
 from deploy.cli.init import init_command
 from deploy.cli.plan import plan_command
+from deploy.util.checkout import CHECKOUT_DIR
 from tests.support.messages import assert_names, raises_naming
 
 SUBNET = (
     "/subscriptions/00000000-0000-0000-0000-000000000000/resourceGroups/shared/providers"
     "/Microsoft.Network/virtualNetworks/company/subnets/servers"
+)
+CUSTOM_IMAGE = (
+    "/subscriptions/00000000-0000-0000-0000-000000000000/resourceGroups/shared/providers"
+    "/Microsoft.Compute/images/golden"
 )
 SERVICE = '[service]\nunits = ["shop"]\n'
 
@@ -103,6 +108,36 @@ def test_deny_rule_advice_says_to_list_clients_first():
 def test_plan_command_refuses_settings_that_azure_up_refuses(options, facts):
     with raises_naming(CommandError, *facts):
         run_plan(*options)
+
+
+def read_image_notice(*options):
+    """Return what `plan` says about an untested image, or ""."""
+    return " ".join(run_plan(*options).split()).partition("tests have booted")[2]
+
+
+@pytest.mark.parametrize(
+    ("options", "name"),
+    [
+        ([], "Ubuntu 24.04"),
+        (["--image=Canonical:ubuntu-26_04-lts:server:latest"], "Ubuntu 26.04"),
+        (["--image=Debian:debian-11:11-gen2:latest"], "Debian:debian-11:11-gen2:latest"),
+        ([f"--image={CUSTOM_IMAGE}"], "golden"),
+    ],
+)
+def test_plan_command_names_untested_image_and_a_tested_one(options, name):
+    notice = read_image_notice(*options)
+    assert name in notice
+    (advised_image,) = re.findall(r'image = "(\S+)"', notice)
+    assert read_image_notice(f"--image={advised_image}") == ""
+
+
+def test_plan_command_has_no_image_notice_for_debian_12_or_existing_vms():
+    assert read_image_notice("--image=Debian:debian-12:12-gen2:latest") == ""
+    assert read_image_notice(f"--nodes-info={CHECKOUT_DIR / 'nodes_info.json'}") == ""
+
+
+def test_plan_command_keeps_image_notice_out_of_json():
+    assert "tests have booted" not in run_plan("--json")
 
 
 def test_plan_command_accepts_five_nodes_unless_it_would_create_too_small_a_disk(tmp_path):
