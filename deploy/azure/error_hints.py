@@ -54,6 +54,9 @@ AuthorizationFailure
     The storage account accepts requests only from its own network. Run this command on a computer
     in that network, where the account's name resolves to its private endpoint. If web_site is
     public, a policy may have changed the account, and the command azure plan shows what to do.
+ScopeLocked
+    A lock protects the resource that this error names. If you are sure that it may be changed or
+    deleted, remove the lock under "Locks" in the Azure portal, and try again.
 ReadOnlyDisabledSubscription
     Reactivate the subscription, or upgrade it if its free trial has ended
     (https://learn.microsoft.com/azure/cost-management-billing/manage/subscription-disabled). Then

@@ -86,6 +86,7 @@ AZURE_ERROR_SETUPS = {
     ],
     "AuthorizationFailed": [with_subscription(allowed=("*/read",))],
     "AuthorizationFailure": [move_operator_outside_network],
+    "ScopeLocked": [with_refused_put("virtualNetworks/network", code="ScopeLocked", status=409)],
     "ReadOnlyDisabledSubscription": [with_subscription(is_disabled=True)],
     "ByAzure": [
         with_subscription(closed_regions=("swedencentral",), allowed_regions=("norwayeast",)),
