@@ -9,7 +9,7 @@ from agent.util.files import read_optional_text
 from agent.util.paths import Paths
 
 STABLE_RUN_SECONDS = 60  # A unit that has been up for this long has left its crashes behind.
-WORKER_ADVICE = 'if a unit exits on purpose, see "Workers" in docs/service.md'
+WORKER_ADVICE = 'if a unit exits on purpose, see "Workers" in docs/recipes.md'
 CHECK_FAILURE_BY_KIND = {
     "status": "the check got HTTP status {}",
     "exit": "the check ended with exit code {}",

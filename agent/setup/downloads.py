@@ -120,7 +120,7 @@ def explain_failed_first_download(paths: SetupPaths, site_url: str) -> str:
         )
     return (
         f"The files that this VM's custom data lists did not arrive from {site_url}/application."
-        " See `journalctl -u setup.service`. If they are outdated, see docs/azure.md#replace-a-vm."
+        " See `journalctl -u setup.service`. If they are outdated, see docs/replace-node.md."
     )
 
 

@@ -23,7 +23,7 @@ def review_service(service: Service | None, balancer_addresses: Iterable[str]) -
             " apply to `packages`, which are installed before `files`. A new node gets the"
             " distribution's version, and a later update may replace it with the source's. Add the"
             " source and install its packages in a setup script instead: see"
-            " docs/service.md#packages-from-another-apt-source."
+            " docs/servers.md#packages-from-another-apt-source."
         )
     for address in dict.fromkeys(balancer_addresses):
         if address and is_check_sent_to(service.check, address):

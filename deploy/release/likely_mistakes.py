@@ -45,7 +45,7 @@ class Mistake(Enum):
     VIRTUAL_ENVIRONMENT = (
         "belongs to a Python virtual environment, which works only at the path and with the Python"
         " that it was created for. Leave it out, install your libraries with `pip install --target"
-        " vendor`, and set PYTHONPATH in your unit: see docs/service.md#deploy-your-own-build."
+        " vendor`, and set PYTHONPATH in your unit: see docs/recipes.md#build-a-python-application."
     )
 
 

@@ -9,7 +9,7 @@ from tests.agent.support import loader
 pytestmark = pytest.mark.wording
 
 WORKER = "mailer@1.service"
-RECIPE = '"Workers" in docs/service.md'
+RECIPE = '"Workers" in docs/recipes.md'
 
 
 @pytest.mark.parametrize(

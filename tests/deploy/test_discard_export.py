@@ -1,4 +1,4 @@
-"""Follow docs/pipeline.md to discard an export and retire its directory, on a cluster in use."""
+"""Follow the manual to discard an export and retire its directory, on a cluster in use."""
 
 import re
 
@@ -14,8 +14,9 @@ pytestmark = pytest.mark.long
 
 
 def follow_section(operator, heading):
-    """Type every command of a section of docs/pipeline.md, including those of the shell."""
-    section = re.search(rf"(?ms)^### {heading}\n(.*?)^#+ ", read_document("docs/pipeline.md"))
+    """Type every command of a section of the page, including those of the shell."""
+    page = read_document("docs/release-directories.md")
+    section = re.search(rf"(?ms)^## {heading}\n(.*?)^#+ ", page)
     commands = re.findall(r"(?m)^ {4,}(\S.*)$", section[1])
     assert commands
     for command in commands:

@@ -65,7 +65,7 @@ def test_failed_worker_leads_to_the_recipe_only_after_a_clean_exit(cluster, advi
     fields = fail_units("mailer.service")
     fields["unfit"] += advice
     cluster.set_status("node2", "passive", **fields)
-    assert ("docs/service.md" in read_status(cluster)) == bool(advice)
+    assert ("docs/recipes.md" in read_status(cluster)) == bool(advice)
 
 
 @pytest.mark.parametrize("detail", ["the check got HTTP status 500", None], ids=["new", "old"])

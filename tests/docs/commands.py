@@ -51,7 +51,7 @@ list, repeat the option.
 
 `publish --config` delivers the settings that apply at once or by a rollout, in which one node at a
 time tries the new value. The command warns about any other setting that you have changed, and
-[Change a setting later](azure.md#change-a-setting-later) explains the steps for those. If you
+[Change a setting later](azure-operate.md#change-a-setting-later) explains those steps. If you
 delete a line such as `notify`, `patch_window` or `stop_seconds`, the nodes keep the previous value.
 Write the default instead, as in `notify = ""`.
 

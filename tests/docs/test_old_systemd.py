@@ -25,7 +25,15 @@ KNOWN_TYPES = ("simple", "exec", "forking", "oneshot", "dbus", "notify", "idle")
 CREDENTIAL_USE = re.compile("CREDENTIALS_DIRECTORY|/run/credentials")
 UNIT_SECTION = re.compile(r"^\[(Unit|Service|Timer)\]$", re.MULTILINE)
 UNIT_BLOCK = re.compile(r"^(?:```ini|cat > \S+\.service <<'EOF')\n(.*?)^(?:```|EOF)", re.M | re.S)
-PAGES = ("tutorial.md", "service.md", "secrets.md", "disk.md", "setup-scripts.md")
+PAGES = (
+    "tutorial.md",
+    "service.md",
+    "recipes.md",
+    "servers.md",
+    "secrets.md",
+    "disk.md",
+    "setup-scripts.md",
+)
 
 
 def read_installed_files(directory):

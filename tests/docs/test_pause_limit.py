@@ -1,4 +1,4 @@
-"""Check the README's statement about VM pauses by simulating the agent."""
+"""Check the manual's statements about VM pauses by simulating the agent."""
 
 import re
 
@@ -10,13 +10,18 @@ from tests.protocol.support.clusters import seeds
 from tests.protocol.support.pauses import PAUSED, simulate_pause
 
 
+def find_seconds(phrase, name):
+    """Return each number of seconds that follows a phrase in a document."""
+    return map(int, re.findall(rf"{phrase}\s([0-9]+) seconds", read_document(name)))
+
+
 @pytest.mark.slow
 @seeds(2, 40)
 def test_vm_pause_limits_in_readme_match_simulation(seed):
-    """The README gives two limits: the guaranteed one, and the one observed in simulations."""
-    limits = re.findall(r"more than ([0-9]+) seconds", read_document("README.md"))
-    guaranteed_seconds, observed_seconds = map(int, limits)
+    """The README gives the guaranteed limit, and the measurements give the observed ones."""
+    (guaranteed_seconds,) = find_seconds("more than", "README.md")
+    observed_seconds, unsafe_seconds = find_seconds("After a pause of", "docs/measurements.md")
     assert guaranteed_seconds == Settings.pause_seconds
     assert guaranteed_seconds == PAUSED.pause_seconds
     assert simulate_pause(PAUSED, observed_seconds, None, seed) == 0
-    assert simulate_pause(PAUSED, observed_seconds + 4, None, seed) > 0
+    assert simulate_pause(PAUSED, unsafe_seconds, None, seed) > 0

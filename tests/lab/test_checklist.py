@@ -1,4 +1,4 @@
-"""Follow the steps of docs/production.md, as printed, on a cluster that already has data."""
+"""Follow the steps of docs/servers.md, as printed, on a cluster that already has data."""
 
 import os
 import re
@@ -14,13 +14,13 @@ from tests.lab.support.disk_lab import SLOW_SECONDS
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.service_lab import ROLLOUT_SECONDS, copy_service
 
-REDIS_HEADING = "### Turn on the append-only file of Redis\n"
+REDIS_HEADING = "## Turn on the append-only file of Redis\n"
 OLD_KEYS = {f"invoice-{number}" for number in range(1000)}
 
 
 def list_steps(heading):
-    """Return the numbered steps in a section of the checklist."""
-    section = read_document("docs/production.md").partition(heading)[2].partition("\n#")[0]
+    """Return the numbered steps in a section of the page."""
+    section = read_document("docs/servers.md").partition(heading)[2].partition("\n#")[0]
     return re.findall(r"^\d\. .*\n(?:   .*\n|\n)*", section, re.MULTILINE)
 
 

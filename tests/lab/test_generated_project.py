@@ -47,7 +47,7 @@ exec python3 -m http.server 8080
 
 
 def render_unit_from_manual():
-    section = read_document("docs/service.md").partition("### Deploy your own build")[2]
+    section = read_document("docs/recipes.md").partition("## Deploy your own build")[2]
     lines = ["[Service]", "User=billing", "ExecStart=/opt/billing/server"]
     for key in ("WorkingDirectory", "TemporaryFileSystem", "Environment=HOME", "ExecStartPre"):
         lines.append(re.search(f"`({key}=.+?)`", section)[1])

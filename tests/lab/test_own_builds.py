@@ -1,4 +1,4 @@
-"""What npm and pip have built runs on all nodes, as docs/service.md describes it."""
+"""What npm and pip have built runs on all nodes, as docs/recipes.md describes it."""
 
 import random
 import shutil

@@ -101,7 +101,7 @@ def serve_repository(directory):
 
 def write_recipe(directory):
     """Write the files of the manual's recipe, for a service that has only a UDP port."""
-    section = read_document("docs/service.md").partition("### Packages from another APT source")[2]
+    section = read_document("docs/servers.md").partition("## Packages from another APT source")[2]
     setting, script = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)[:2]
     option = re.search(r"\[signed-by=.*?\]", section)[0]
     files = {

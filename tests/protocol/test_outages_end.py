@@ -38,8 +38,8 @@ def move_role_from_stopped_node(simulation, unit):
 
 
 def test_manual_states_the_limit_and_exceptions_that_the_simulator_checks():
-    manual = (CHECKOUT_DIR / "docs/service.md").read_text()
-    section = manual.partition("### How long an outage can last")[2].partition("\n## ")[0]
+    manual = (CHECKOUT_DIR / "docs/outages.md").read_text()
+    section = manual.partition("## How long an outage can last")[2].partition("\n## ")[0]
     assert f"within {MAX_OUTAGE_SECONDS} seconds" in section
     assert re.findall(r"\*\*(.+?)\.?\*\*", section) == [*EXCEPTIONS]
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from tests.support.systemd_analyze import skip_without_systemd_analyze
 
 DOCUMENTS = Path(__file__).parents[3] / "docs"
-SERVICE_PAGES = ("service.md", "production.md", "disk.md", "setup-scripts.md", "operate.md")
+SERVICE_PAGES = ("service.md", "servers.md", "disk.md", "setup-scripts.md", "operate.md")
 CODE_BLOCK = re.compile(r"^```(?:ini|python|sh|sql|toml)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 EXAMPLE_LINK = re.compile(r"\]\((applications/[\w/-]+\.(?:service|sh))\)")
 FILE_NAME_COMMENT = re.compile(r"(?:#!.*\n)?(?:#|--) ([\w-]+\.\w+)\b")
