@@ -44,3 +44,13 @@ def run_block(block, node="NODE"):
 def stop_service(block):
     """Run a page's `stop` command, and return the node that it names."""
     return re.search(r"active-passive shell (node\d)", run_block(block))[1]
+
+
+def add_settings(config, block):
+    """Add the entries of each list in a block of TOML to the same list in a cluster.toml."""
+    text = config.read_text()
+    for key, entries in re.findall(r"(?m)^(\w+) = \[(.*)\]$", block):
+        text, count = re.subn(rf"(?m)^({key} = \[.*?)\]", rf"\1, {entries}]", text)
+        if not count:
+            text = f"{key} = [{entries}]\n{text}"
+    config.write_text(text)

@@ -1,0 +1,24 @@
+"""Check the units that docs/backups.md offers. tests/lab/test_backups.py runs them."""
+
+import pytest
+
+from agent.disk.path_rules import MOUNT_POINT
+from tests.docs.support.documents import DOCS_DIR, read_document
+from tests.docs.support.examples import find_unit_errors
+
+UNITS_DIR = DOCS_DIR / "applications/parts/backup"
+
+for_each_database = pytest.mark.parametrize("name", ["mariadb", "postgresql"])
+
+
+@for_each_database
+def test_backup_unit_passes_systemd_analyze(name):
+    _, messages = find_unit_errors("backup.service", UNITS_DIR / name)
+    assert [message for message in messages if "restic is not executable" not in message] == []
+
+
+@for_each_database
+def test_backup_unit_requires_the_file_that_the_page_puts_on_the_shared_disk(name):
+    path = f"{MOUNT_POINT}/backup.env"
+    assert f"\nEnvironmentFile={path}\n" in (UNITS_DIR / name / "backup.service").read_text()
+    assert f"> {path}" in read_document("docs/backups.md")
