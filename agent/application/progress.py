@@ -40,11 +40,20 @@ def describe_rollout_progress(
     return describe_application_setup(version, find_version_setup_problem(paths, state))
 
 
+def find_awaited_canary(state: ApplicationState, application: Application) -> str | None:
+    """Return the node that has installed the published version, and is to take over next."""
+    step = state.rollout_step
+    is_current = step.version == application.version and step.publication == application.publication
+    return step.node if is_current and step.state == RolloutState.MOVING else None
+
+
 def describe_rollout_wait(version: str, step: RolloutStep, context: ClusterContext) -> str:
     """Return a status message that says what this node waits for before installing a version."""
     if step.state == RolloutState.WAITING:
         blocker = describe_rollout_reason(step.reason)
         return f"the rollout of version {version} is blocked: {blocker}"
+    if context.node_name in context.stop.drained:
+        return f"the node will install version {version} when `start` has ended the stop"
     if context.node_name in context.drained:
         return f"the node is drained, and will install version {version} after `undrain`"
     if step.node is None:

@@ -119,9 +119,11 @@ class RecentTurnsFeature(Feature):
         failure = self.saved.value.failure
         if failure and not result.state.has_role:
             name = result.context.node_name
+            retry = f"try the node again with `active-passive switchover --to {name}`"
+            if result.context.stop.affects(name):
+                retry = "run `active-passive start`"
             yield NodeWarning(
                 "last_start_failed",
                 f"the service was failing when the node was last active: {failure}",
-                f"to see why, run `active-passive logs {name}`. When the cause is fixed, try the"
-                f" node again with `active-passive switchover --to {name}`",
+                f"to see why, run `active-passive logs {name}`. When the cause is fixed, {retry}",
             )

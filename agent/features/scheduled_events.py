@@ -133,12 +133,15 @@ class ScheduledEventsFeature(Feature):
 
         That is the case when another node serves and the remaining nodes are a majority. It is also
         the case when no peer is healthy, because waiting would not help. If several nodes have
-        events, the least preferred node goes first.
+        events, the least preferred node goes first. During a stop, the node with the data keeps
+        the whole notice period, because a restore may be running there.
         """
         context = result.context
         markers = result.view.markers
         waiting = [event for event in self.events if event.EventStatus == "Scheduled"]
         affected = self.find_affected_nodes(waiting)
+        if context.stop.node and context.stop.node in affected:
+            return {}
         healthy = [name for name, marker in markers.items() if marker.rank.tier <= Tier.NORMAL]
         serving = [
             name for name, marker in markers.items() if marker.is_active and marker.is_serving

@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 from agent.config.release import Release
+from agent.config.service_stop import ServiceStop, read_service_stop
 from agent.config.timing import CANARY_START_TIMEOUT_SECONDS, Timing
 from agent.protocol.local_status import (
     AlertStatus,
@@ -27,6 +28,7 @@ class ClusterContext(NamedTuple):
     preferred_node: str | None = None  # The target of a switchover that is in effect.
     failback_disabled: bool = False  # The active node keeps its role regardless of the order.
     failback_cycles: int = 0  # A returning node waits for this many successful cycles.
+    stop: ServiceStop = ServiceStop()  # No election rule reads this.
 
     # The status of this node.
     software: SoftwareStatus = SoftwareStatus()
@@ -75,4 +77,5 @@ def apply_release_directives(
         preferred_node=switchover.node if switchover and wall_seconds < switchover.until else None,
         failback_disabled=bool(release.find_no_failback_reason(wall_seconds)),
         failback_cycles=failback_cycles,
+        stop=read_service_stop(release),
     )

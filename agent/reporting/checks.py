@@ -32,6 +32,7 @@ from agent.rules.role import decide_role
 from agent.runtime.executor import EffectExecutor, create_executor
 from agent.runtime.feature import Feature
 from agent.runtime.feature_runner import collect_node_facts
+from agent.service.diagnostics import HOLD_WARNING
 from agent.service.query import refresh_service_status
 from agent.service.records import (
     known_units,
@@ -161,6 +162,8 @@ def find_node_problems(
         feature = feature_class(node_facts, BackgroundTasks(), run_deadline=0.0)
         problems += feature.find_problems()
     problems += refresh_service_status(paths, (ACTIVE_TARGET, *known_units(paths))).warnings
+    if paths.hold_boot_rule.exists() and HOLD_WARNING not in problems:
+        problems.append(HOLD_WARNING)  # A passive node would not start the service either.
     problems += TASK_ERRORS.list_warnings()  # Errors that were caught during the checks above.
     if executor.node.outdated_files:
         file_names = ", ".join(map(str, executor.node.outdated_files))

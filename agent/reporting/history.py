@@ -24,7 +24,8 @@ HISTORY_RETENTION_SECONDS = 90 * 86_400
 MAX_HISTORY_BYTES = 500_000
 # The agent writes only ASCII. A line may follow other bytes, such as the zeros of a power cut.
 HISTORY_LINE_PATTERN = re.compile(rb'\{"at": "[ -~]*\}(?=\r?$)', re.MULTILINE)
-ROLE_EVENT_PATTERN = re.compile('"event": "(?:role|fence|outage|served)"')
+ROLE_EVENT_PATTERN = re.compile('"event": "(?:role|fence|outage|served|stop|start)"')
+HOLD_EVENT_PATTERN = re.compile('"event": "(stop|start)"')
 
 
 class HistoryContext(NamedTuple):
@@ -77,6 +78,12 @@ def read_history_context(paths: Paths) -> HistoryContext:
     return HistoryContext()
 
 
+def has_recorded_hold(paths: Paths) -> bool:
+    """Return whether the history has a stop of the service on this node, and no start after it."""
+    events = HOLD_EVENT_PATTERN.findall("".join(read_history_lines(paths)))
+    return events[-1:] == ["stop"]
+
+
 class HistoryRecorder:
     """Compares each election cycle with the previous one, and records the changes."""
 
@@ -84,6 +91,7 @@ class HistoryRecorder:
         self._paths = paths
         self._last_state = state
         self._context = read_history_context(paths)
+        self._had_hold = has_recorded_hold(paths)
         self._tracker = StateFile(paths.runtime_dir / "outage_tracker.json", OutageTracker())
         self._seen_rollout_id = TextStateFile(paths.runtime_dir / "failed_rollout", "")
 
@@ -103,6 +111,7 @@ class HistoryRecorder:
         if current != self._context:
             lines.extend(self._report_role_changes(current, status, result, probe_changes))
             lines.extend(self._report_release_and_fitness(current, status["release"]))
+        lines.extend(self._report_hold(current, has_hold=status["held_by_stop"]))
         lines.extend(self._report_outage(current, result))
         lines.extend(self._report_failed_rollout(current, result))
         self._last_state = result.state
@@ -139,6 +148,12 @@ class HistoryRecorder:
             yield format_history_line(
                 "clock", time.time(), current, {"step_seconds": round(offset - last_offset, 1)}
             )
+
+    def _report_hold(self, context: HistoryContext, *, has_hold: bool) -> Iterator[str]:
+        """Yield a history line if `stop` has put a hold on this node, or `start` has lifted it."""
+        if has_hold != self._had_hold:
+            self._had_hold = has_hold
+            yield format_history_line("stop" if has_hold else "start", time.time(), context)
 
     def _report_outage(self, context: HistoryContext, result: CycleResult) -> Iterator[str]:
         """Yield a history line when an outage has become long, and another when it is over.

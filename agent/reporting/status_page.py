@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from agent import __version__
+from agent.config.service_stop import ServiceStop
 from agent.config.timing import (
     compute_backoff_seconds,
     compute_max_failover_seconds,
@@ -169,6 +170,7 @@ def build_status_page(executor: EffectExecutor, result: CycleResult) -> dict[str
         "stopped_triggers": result.view.observation.service.stopped_triggers,
         "stopped_units": result.view.observation.service.stopped_units,
         "held_by_stop": executor.paths.hold_boot_rule.exists(),
+        **({"stop": context.stop} if context.stop != ServiceStop() else {}),
         "failed_units": result.view.observation.service.failed_units,
         "at": format_utc(observation.wall_seconds),
         **{key: round(seconds, 1) for key, seconds in timing_settings(timing).items()},

@@ -28,6 +28,8 @@ def find_takeover_obstacle(context: ClusterContext, heartbeats: Markers, name: s
     obstacle = None
     if trial and (name in trial.updated_nodes or peer.patch_level >= trial.due_at):
         obstacle = "the OS updates have failed their trial"
+    elif name in context.stop.drained and name in context.drained:
+        obstacle = "`stop` is in effect until you run `active-passive start`"
     elif peer.node_outage:
         obstacle = peer.node_outage.message
     elif peer.rank.tier >= Tier.UNFIT:

@@ -29,6 +29,8 @@ def is_declining_takeover(marker: Marker) -> bool:
 
 def choose_canary(rollout: RolloutContext) -> str | None:
     """Return the best passive node to try a new application version first, or None if none can."""
+    if rollout.canary_of_start:
+        return rollout.canary_of_start
     peers = rollout.eligible_peers
     order = rollout.cluster.order
     previous_canary = rollout.last_step.latest_node
@@ -61,6 +63,8 @@ def find_rollout_blocker(rollout: RolloutContext, canary: str | None) -> str | N
 
 def find_operator_hold(rollout: RolloutContext, canary: str) -> str | None:
     """Return the operator's action that prevents the canary node from becoming active, or None."""
+    if canary == rollout.canary_of_start:
+        return None  # `start` moves the role by draining the active node, which overrides these.
     cluster = rollout.cluster
     if is_role_held(cluster, rollout.cycle_result.state, rollout.local_service):
         return "a unit of the service was stopped manually on the active node"

@@ -320,6 +320,8 @@ def describe_patch_hold(context: ClusterContext) -> str | None:
     A drained node is left alone. And if the updates have broken the service on another node, this
     node keeps its old packages, so that it can still run the service.
     """
+    if context.stop.affects(context.node_name):
+        return "OS updates are on hold until `active-passive start`"
     if context.node_name in context.drained:
         return (
             "OS updates are on hold while the node is drained; update a witness with apt, and"

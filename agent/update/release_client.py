@@ -31,6 +31,7 @@ from agent.config.release import (
     parse_release,
     parse_unverified_generation,
 )
+from agent.config.service_stop import read_service_stop
 from agent.update.compat_0_1 import adopt_first_signers
 from agent.util.commands import COMMAND_TIMEOUT_SECONDS, run_command
 from agent.util.containment import contain
@@ -171,6 +172,25 @@ def store_rotated_keys(releases: list[Release], paths: Paths) -> None:
             )
 
 
+def list_drain_commands(release: Release, current: Release) -> list[str]:
+    """Return the commands by which a new release has changed the drained nodes."""
+    drained = set(release.drained) - set(current.drained)
+    undrained = set(current.drained) - set(release.drained)
+    stop = read_service_stop(release)
+    earlier_stop = read_service_stop(current)
+    if stop.node and stop.node != earlier_stop.node:
+        # `start` also moves the data, if another node has the version that it is to run.
+        return ["start" if stop.canary else "stop"]
+    if not stop.node and (earlier_stop.node or stop.held != earlier_stop.held):
+        return ["start"]
+    commands = []
+    if drained:
+        commands.append(f"drain {' '.join(sorted(drained))}")
+    if undrained:
+        commands.append(f"undrain {' '.join(sorted(undrained))}")
+    return commands
+
+
 def describe_release_changes(release: Release, current: Release | None, now: float) -> str:
     """List what a new release changes in the current one, such as "drain a, switchover to b".
 
@@ -179,11 +199,7 @@ def describe_release_changes(release: Release, current: Release | None, now: flo
     """
     if current is None:
         return ""
-    commands = []
-    if drained := set(release.drained) - set(current.drained):
-        commands.append(f"drain {' '.join(sorted(drained))}")
-    if undrained := set(current.drained) - set(release.drained):
-        commands.append(f"undrain {' '.join(sorted(undrained))}")
+    commands = list_drain_commands(release, current)
     if list(release.nodes) != list(current.nodes):
         commands.append(f"order {' '.join(release.nodes)}")
     # A switchover that has expired by itself must not be reported as "switchover off".

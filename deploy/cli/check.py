@@ -21,16 +21,17 @@ from deploy.operations.node_access import (
     select_nodes,
 )
 from deploy.status.cluster_view import fetch_cluster_view
+from deploy.status.compat_0_15 import is_advice_on_stopped_units
 from deploy.status.fetch import load_cluster_endpoints
 from deploy.status.hints import format_name_list
-from deploy.status.service_stop import is_service_stopped
+from deploy.status.service_stop import find_stop
 
 NODE_CHECK_ARGV = ("python3", "/etc/bootstrap/loader.py", "check")
 CHECK_TIMEOUT_SECONDS = 1500  # One round of health checks may take up to 1200 seconds.
 EXIT_CHECK_FAILED = 2
-STOP_NOTICE = (
-    "`stop` is in effect. To end it, run `active-passive start`, and not any `systemctl start` that"
-    " is named above."
+STOP_PROBLEM = (
+    "`stop` is in effect, so the service cannot start on every node. When the data is ready, run"
+    " `active-passive start`."
 )
 
 
@@ -65,7 +66,14 @@ def check_command(selectors: tuple[str, ...], state_dir: Path) -> None:
             findings_by_node[name] = [CheckFinding(str(error), is_problem=True)]
             unreachable.add(name)
         has_failed = has_failed or not has_passed
+    stop = find_stop(fetch_cluster_view(load_cluster_endpoints(state_dir)).nodes)
+    for name in filter(stop.affects, names):
+        findings = findings_by_node[name]
+        findings[:] = [each for each in findings if not is_advice_on_stopped_units(each.text)]
     print_findings(findings_by_node)
+    if any(map(stop.affects, names)):
+        click.echo(STOP_PROBLEM, err=True)
+        has_failed = True
     try:
         active = find_active_node(state_dir, access)
     except CommandError as error:
@@ -78,18 +86,10 @@ def check_command(selectors: tuple[str, ...], state_dir: Path) -> None:
         for name, finding in compare_nodes(access, active, standbys):
             advice_by_node.setdefault(name, []).append(finding)
     print_findings(advice_by_node)
-    if has_failed:
-        print_stop_notice(state_dir)
     all_findings = chain(*findings_by_node.values(), *advice_by_node.values())
     if not has_failed and all(finding.is_note for finding in all_findings):
         click.echo(f"No problems were found on {format_name_list(list(findings_by_node))}.")
     click.get_current_context().exit(EXIT_CHECK_FAILED if has_failed else 0)
-
-
-def print_stop_notice(state_dir: Path) -> None:
-    """Correct the nodes' advice on stopped units if `stop` is in effect."""
-    if is_service_stopped(fetch_cluster_view(load_cluster_endpoints(state_dir)).nodes):
-        click.echo(STOP_NOTICE, err=True)
 
 
 def print_findings(findings_by_node: dict[str, list[CheckFinding]]) -> None:

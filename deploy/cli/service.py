@@ -1,6 +1,7 @@
 """The `stop` and `start` commands, between which an operator may work on the service's data."""
 
 import json
+import shlex
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -17,8 +18,11 @@ from deploy.cli.cluster_selection import (
     unconfirmed_release_options,
 )
 from deploy.cli.status import create_screen, print_status
+from deploy.display.error_lines import MAX_ERROR_ROWS, render_error_lines
 from deploy.operations.apply_release import ClusterSession, build_json_result
+from deploy.operations.failure_lines import fetch_error_lines
 from deploy.operations.node_reports import NodeSurvey, survey_nodes
+from deploy.operations.resume_node import StartFailure
 from deploy.operations.start_service import (
     StartResult,
     describe_remains,
@@ -31,11 +35,17 @@ from deploy.operations.stop_service import (
     describe_plan,
     plan_stop,
     stop_service,
+    validate_service_exists,
 )
-from deploy.status.cluster_view import Verdict, fetch_cluster_view
-from deploy.status.hints import format_name_list
+from deploy.status.cluster_view import ClusterView, Verdict, fetch_cluster_view
+from deploy.status.hints import format_name_list, restore_backticks
+from deploy.status.problem import Priority
+from deploy.status.problems import find_problems
 
 EXIT_NOT_CONFIRMED = 1
+NOT_CONFIRMED = "The stop is NOT confirmed, so do not touch the data."
+ERROR_LINES_TIMEOUT_SECONDS = 20
+ERROR_LINES_COLUMNS = 160
 
 
 @click.command("stop")
@@ -51,8 +61,10 @@ def stop_command(session: ClusterSession) -> None:
     The exit code is 0 only if it is safe to touch the data. It is 1 if the stop could not be
     confirmed within five minutes, and 2 on an error. Repeating the command is harmless.
     """
-    with explain_interruption(session, ["The stop is NOT confirmed, so do not touch the data."]):
+    with explain_interruption(session, [NOT_CONFIRMED]):
         survey = survey_nodes(session)
+    validate_service_exists(survey)
+    with explain_interruption(session, [NOT_CONFIRMED]):
         stop = plan_stop(survey)
     for line in describe_plan(survey, stop):
         session.echo(line)
@@ -65,7 +77,7 @@ def stop_command(session: ClusterSession) -> None:
         session.echo(line)
     if session.as_json:
         view = fetch_cluster_view(survey.cluster)
-        document = build_json_result(result.publication, view, done=not result.obstacle)
+        document = build_json_result(survey.publication, view, done=not result.obstacle)
         document["node"] = None if result.obstacle else result.node
         document["directories"] = result.directories
         click.echo(json.dumps(document, indent=2))
@@ -95,7 +107,7 @@ def format_command(session: ClusterSession, arguments: str) -> str:
 
 def describe_unconfirmed_stop(session: ClusterSession) -> Iterator[str]:
     """Yield the lines that end a `stop` after which the data must not be touched."""
-    yield "The stop is NOT confirmed, so do not touch the data. To try again, run:"
+    yield f"{NOT_CONFIRMED} To try again, run:"
     yield format_command(session, "stop")
     yield "To let the service run again instead, run:"
     yield format_command(session, "start")
@@ -112,7 +124,19 @@ def describe_stop_result(session: ClusterSession, result: StopResult) -> Iterato
             f"warning: systemd killed {format_name_list(result.killed_units)} after a timeout, so"
             " the data is as after a crash."
         )
-    yield "The service is stopped on all nodes, and it is safe to touch the data."
+    yield (
+        "Cron and timers outside your service keep running. A job that runs `systemctl restart` can"
+        " start the service."
+    )
+    if result.mount_units:
+        yield (
+            "The service is stopped on all nodes, which has also unmounted"
+            f" {format_name_list(result.mount_units)}. Before you touch the data, mount it again:"
+        )
+        command = shlex.join(["systemctl", "start", "--", *result.mount_units])
+        yield f"{format_command(session, f'shell {result.node}')} -- {command}"
+    else:
+        yield "The service is stopped on all nodes, and it is safe to touch the data."
     if result.directories:
         yield f"{result.node} has {format_name_list(result.directories)}. To work there, run:"
     else:
@@ -129,6 +153,7 @@ def start_command(session: ClusterSession) -> None:
 
     The service starts on the node that has the data. Once it runs, `start` undrains the nodes that
     `stop` has drained. If the service fails, `start` shows the cause, and those nodes stay drained.
+    If a version was published during the stop, `start` runs only that one, on a node that has it.
     Any operator of the cluster can run `start`, which reaches the nodes in the same way as `shell`.
 
     The exit code is 0 if clients are served, 1 if not, and 2 on an error.
@@ -137,7 +162,8 @@ def start_command(session: ClusterSession) -> None:
     for warning in survey.describe_running_restore():
         session.echo(warning)
         confirm_at_terminal()
-    if is_stop_in_effect(survey):
+    has_stop = is_stop_in_effect(survey)
+    if has_stop:
         advice = ["The start is not complete. To go on, run:", format_command(session, "start")]
         try:
             result = start_service(survey)
@@ -154,11 +180,12 @@ def start_command(session: ClusterSession) -> None:
     if view.is_reachable:
         is_served = view.verdict == Verdict.SERVED and not result.failure
     else:  # Behind a jump host, only the node's own word counts.
-        is_served = bool(result.publication) or any(node.serving_seconds for node in survey.views)
+        was_serving = any(node.serving_seconds for node in survey.views)
+        is_served = not result.failure and (has_stop or was_serving)
     print_start_result(survey, result, is_served=is_served)
     if session.as_json:
-        publication = result.publication or survey.unchanged_publication
-        click.echo(json.dumps(build_json_result(publication, view, done=is_served), indent=2))
+        document = build_json_result(survey.publication, view, done=is_served)
+        click.echo(json.dumps(document, indent=2))
     click.get_current_context().exit(0 if is_served else EXIT_NOT_CONFIRMED)
 
 
@@ -166,21 +193,38 @@ def print_start_result(survey: NodeSurvey, result: StartResult, *, is_served: bo
     """Say that clients are served, or show why not and which commands come next."""
     session = survey.session
     view = result.view
+    if result.failure:
+        session.echo("\n".join(describe_start_failure(survey, view, result.failure)))
+        return
     if view.is_reachable and not is_served:
         console = Console(stderr=session.as_json)
         screen = create_screen(console, session.state_dir, verbose=False)
         print_status(console, screen, session.state_dir, view)
         session.echo("")
-    if result.failure:
-        session.echo(result.failure)
-        session.echo("The other nodes stay drained. To work on the data again, run:")
-        session.echo(format_command(session, "stop"))
-        session.echo("If the service comes up after all, finish with:")
-        session.echo(format_command(session, "start"))
-        return
     for line in describe_remains(survey, view):
         session.echo(line)
     if is_served and view.is_reachable:
         session.echo(view.summary)
     elif is_served:
         session.echo("The service runs. This computer cannot test whether clients reach it.")
+
+
+def describe_start_failure(
+    survey: NodeSurvey, view: ClusterView, failure: StartFailure
+) -> Iterator[str]:
+    """Yield why the service does not run, its own error lines, and which commands come next."""
+    session = survey.session
+    yield failure.message
+    for problem in find_problems(survey.cluster, view.nodes):
+        if problem.priority < Priority.NODE_FAULT and failure.node.name in problem.nodes:
+            yield restore_backticks(f"{problem.message}. {problem.remedy}".rstrip(". ") + ".")
+    errors = fetch_error_lines(survey.access, [failure.node], ERROR_LINES_TIMEOUT_SECONDS)
+    lines = render_error_lines(errors, ERROR_LINES_COLUMNS, MAX_ERROR_ROWS + 1)
+    yield from (line.plain for line in lines)
+    yield ""
+    yield "To see the whole log, run:"
+    yield format_command(session, f"logs {failure.node.name}")
+    yield "The other nodes stay drained. Before you touch the data again, run:"
+    yield format_command(session, "stop")
+    yield "When the cause is fixed, and also if the service comes up by itself, run:"
+    yield format_command(session, "start")

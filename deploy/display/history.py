@@ -1,7 +1,7 @@
 """Render a cluster's role changes as a table, or save them as a timeline plot."""
 
 from collections.abc import Iterator, Sequence
-from itertools import zip_longest
+from itertools import groupby, zip_longest
 from pathlib import Path
 
 from rich import box
@@ -28,6 +28,10 @@ MAX_SECONDS_SHOWN = 600
 MIN_UNCERTAINTY_SHOWN_SECONDS = 0.1
 
 REPEATED_START_SECONDS = 3600  # An aborted start that recurs within this time is shown once.
+SENTENCE_BY_COMMAND = {
+    "stop": "`stop` stopped the service for work on its data",
+    "start": "`start` let the service start again",
+}
 
 
 def render_history_table(history: RoleHistory) -> RenderableType:
@@ -58,6 +62,7 @@ def render_history_table(history: RoleHistory) -> RenderableType:
     ]
     incidents = [(outage.at, describe_outage(outage), "bold red") for outage in history.outages]
     incidents += [(at, text, "bold yellow") for at, text in describe_failure_events(history)]
+    incidents += [(at, text, "bold") for at, text in describe_stops_and_starts(history)]
     notes += [Text(text, style) for _, text, style in sorted(incidents)]
     notes += [Text(line) for line in describe_patch_outages(history.role_changes)]
     return Group(
@@ -87,6 +92,14 @@ def describe_failure_events(history: RoleHistory) -> Iterator[tuple[float, str]]
             if at - last_logged_at.get(reason, 0) > ROLLOUT_FAILURE_TOLERANCE_SECONDS:
                 yield at, f"{format_utc(at)}: {reason}."
             last_logged_at[reason] = at
+
+
+def describe_stops_and_starts(history: RoleHistory) -> Iterator[tuple[float, str]]:
+    """Yield the Unix time and a sentence for each `stop` and `start`, which several nodes log."""
+    events = [event for event in history.events if event["event"] in SENTENCE_BY_COMMAND]
+    for command, group in groupby(events, key=lambda event: event["event"]):
+        at = parse_timestamp(next(group)["at"])
+        yield at, f"{format_utc(at)}: {SENTENCE_BY_COMMAND[command]}."
 
 
 def describe_outage(outage: RecordedOutage) -> str:

@@ -7,7 +7,8 @@ A *hold* keeps the service from starting on one node. It has three parts:
 - The agent's record of manual stops lists every unit. A promotion then mounts the shared disk but
   starts none of these units, dpkg starts none either, and the node keeps the active role.
 - A unit leaves that record when the operator starts it, as for loading a dump. So a rule for
-  systemd-tmpfiles writes the whole record again at each boot.
+  systemd-tmpfiles writes the whole record again at each boot. Agents after 0.15.0 also do so at
+  each promotion, for as long as that rule exists.
 - The service check is masked, because each server pulls it in. It thus stays in the record, and a
   failure of a database that runs alone causes no demotion. Timers and sockets outside the service
   are masked too, if they could start one of its units.
@@ -15,6 +16,7 @@ A *hold* keeps the service from starting on one node. It has three parts:
 
 import contextlib
 import email.utils
+import glob
 import os
 import re
 import subprocess
@@ -30,14 +32,16 @@ CHECK_UNIT = "service-check.service"
 MASK_DIR = "etc/systemd/system.control"  # A mask here also hides a file in /etc/systemd/system.
 MASK_LIST_FILE = "etc/bootstrap/masked_by_stop"
 DISK_UNIT = "active-disk.service"
+DISK_MOUNT_POINT = "/srv/active"
 UNIT_DIR = "etc/systemd/system"
 TRIGGER_SUFFIXES = (".timer", ".path")
 UNIT_PROPERTIES = (
-    "Id,ActiveState,Result,Wants,Requires,BindsTo,WantedBy,RequiredBy,BoundBy,TriggeredBy"
+    "Id,ActiveState,Result,Wants,Requires,BindsTo,WantedBy,RequiredBy,BoundBy,TriggeredBy,Where"
 )
 
 SYSTEMCTL_TIMEOUT_SECONDS = 30
 POLL_SECONDS = 0.2
+BUSY_SECONDS = 2  # An unmount waits this long for a process to let go.
 SETTLED_CYCLES = 2
 """The agent may overwrite the record with what it saw a cycle ago, but not after this many."""
 
@@ -45,9 +49,10 @@ RESTART_AGENT_SCRIPT = """
 trap 'systemctl start loader.timer loader.service' EXIT
 systemctl stop loader.timer loader.service
 printf %s "$1" > /etc/bootstrap/stopped
-sync /etc/bootstrap/stopped
+rm -f /etc/tmpfiles.d/stop-of-cluster.conf
+sync /etc/bootstrap/stopped /etc/tmpfiles.d
 """
-"""Replaces the record while the agent is stopped. An active node gives up its role meanwhile."""
+"""Ends a hold while the agent is stopped. An active node gives up its role meanwhile."""
 
 FORGET_FAILURES_SCRIPT = """
 trap 'systemctl start loader.service' EXIT
@@ -218,22 +223,80 @@ def list_shared_directories() -> list[str]:
     if not (ROOT / UNIT_DIR / "active.target.wants" / DISK_UNIT).is_symlink():
         return []
     settings = read_file(f"{UNIT_DIR}/{DISK_UNIT}.d/directories.conf")
-    return re.findall("^X-Directory=(.*)$", settings, re.MULTILINE) or ["/srv/active"]
+    return re.findall("^X-Directory=(.*)$", settings, re.MULTILINE) or [DISK_MOUNT_POINT]
+
+
+def list_mount_units(units: Units) -> dict[str, str]:
+    """Return the mount point of each mount unit of the service, by the unit's name."""
+    return {name: unit["Where"] for name, unit in units.items() if name.endswith(".mount")}
+
+
+# ---- Processes that use the data
+
+
+def find_open_files(pattern: str, directories: list[str]) -> Iterator[tuple[Path, str]]:
+    """Yield each link below /proc/PID that matches a pattern and leads into one of the directories.
+
+    Each link comes with its directory.
+    """
+    # Up to Python 3.11, `Path.glob` raises an error if a process ends meanwhile.
+    for link in map(Path, glob.iglob(f"/proc/[0-9]*/{pattern}")):  # noqa: PTH207
+        with contextlib.suppress(OSError):  # The process may have ended.
+            target = link.readlink()
+            yield from ((link, each) for each in directories if target.is_relative_to(each))
+
+
+def describe_process(process: Path) -> str:
+    """Return the ID and the name of a process, given its directory in /proc. Raises `OSError`."""
+    program = (process / "comm").read_text(encoding="utf-8", errors="replace").strip()
+    return f"process {process.name} ({program})"
 
 
 def describe_writers(directories: list[str]) -> Iterator[str]:
     """Yield a clause for each process that has a file in the directories open for writing."""
-    for link in ROOT.glob("proc/[0-9]*/fd/*"):
-        with contextlib.suppress(OSError):  # The process may have ended.
+    for link, directory in find_open_files("fd/*", directories):
+        with contextlib.suppress(OSError):
             # The mode of such a link shows how the file was opened.
-            is_writable = link.lstat().st_mode & 0o200
-            for directory in directories:
-                if is_writable and link.readlink().is_relative_to(directory):
-                    process = link.parents[1]
-                    program = (
-                        (process / "comm").read_text(encoding="utf-8", errors="replace").strip()
-                    )
-                    yield f"process {process.name} ({program}) is writing to {directory}"
+            if link.lstat().st_mode & 0o200:
+                yield f"{describe_process(link.parents[1])} is writing to {directory}"
+
+
+def list_cgroups_that_demotion_ends() -> list[str]:
+    """Return parts of the paths of the cgroups whose processes let go of the disk by themselves."""
+    settings = read_file(f"{UNIT_DIR}/{DISK_UNIT}.d/directories.conf")
+    dependencies = re.findall("^Before=(.*)$", settings, re.MULTILINE)
+    names = ["active.slice", DISK_UNIT, "disk-task@", *dependencies]
+    return [f"/{name}" for name in names] + read_file("run/bootstrap/groups").split()
+
+
+def describe_users(directories: list[str]) -> Iterator[str]:
+    """Yield a clause for each process outside the service that keeps a directory mounted."""
+    exempt_cgroups = list_cgroups_that_demotion_ends()
+    for pattern in ("fd/*", "cwd", "root", "exe", "map_files/*"):
+        for link, directory in find_open_files(pattern, directories):
+            process = Path(*link.parts[:3])
+            parent = Path(directory).parent
+            with contextlib.suppress(OSError):
+                cgroup = (process / "cgroup").read_text(encoding="utf-8", errors="replace")
+                if any(exempt in cgroup for exempt in exempt_cgroups):
+                    continue
+                # The links of a process in a container show that container's paths.
+                if pattern == "root" or parent.samefile(f"{process}/root{parent}"):
+                    is_writing = pattern == "fd/*" and link.lstat().st_mode & 0o200
+                    verb = "is writing to" if is_writing else "is using"
+                    yield f"{describe_process(process)} {verb} {directory}"
+
+
+def find_data_user() -> str:
+    """Return a clause about a process that would keep the data from being unmounted, or ""."""
+    directories = list_shared_directories()
+    if directories:
+        directories.append(DISK_MOUNT_POINT)
+    directories += list_mount_units(show_units(list_service_units())).values()
+    deadline = time.monotonic() + BUSY_SECONDS
+    while (user := next(describe_users(directories), "")) and time.monotonic() < deadline:
+        time.sleep(POLL_SECONDS)
+    return user
 
 
 # ---- Putting a hold in place
@@ -265,7 +328,7 @@ def find_outside_triggers(units: Units) -> set[str]:
 
 
 def mask_units(names: Collection[str]) -> None:
-    """Stop and mask units, and list them for `remove_hold_files`."""
+    """Stop and mask units, and list them for `unmask_units`."""
     missing = [name for name in names if not (ROOT / MASK_DIR / name).is_symlink()]
     if not missing:
         return
@@ -402,8 +465,8 @@ def run_as_unit(script: str, *arguments: str, seconds: float) -> None:
     subprocess.run([word.replace("$", "$$") for word in argv], timeout=seconds, check=True)
 
 
-def remove_hold_files() -> None:
-    """Remove all parts of the hold except the agent's record."""
+def unmask_units() -> None:
+    """Undo `mask_units`."""
     masked = read_file(MASK_LIST_FILE).split()
     for name in masked:
         remove_durably(f"{MASK_DIR}/{name}")
@@ -411,13 +474,13 @@ def remove_hold_files() -> None:
     if triggers := [name for name in masked if name != CHECK_UNIT]:
         run_systemctl("start", "--no-block", "--", *triggers, check=False)
     remove_durably(MASK_LIST_FILE)
+
+
+def release_passive_node(should_forget_failures: bool, kept_units: Collection[str] = ()) -> None:
+    """Lift the hold of a node that does not have the active role, except for `kept_units`."""
+    unmask_units()
     remove_durably(BOOT_RULE_FILE)
-
-
-def release_passive_node(should_forget_failures: bool) -> None:
-    """Lift the hold of a node that does not have the active role."""
-    remove_hold_files()
-    write_durably(RECORD_FILE, "")
+    write_durably(RECORD_FILE, format_record(kept_units, 0))
     if not should_forget_failures:
         return
     run_systemctl("reset-failed", "--", "active.target", *list_service_units(), check=False)
@@ -433,7 +496,7 @@ def resume_service(kept_units: list[str], switchover_until: int, seconds: float)
     A promotion knows which units to start, and sends no clients before they are ready. It follows a
     demotion, which flushes the restored files to the shared disk.
     """
-    remove_hold_files()
+    unmask_units()
     run_as_unit(RESTART_AGENT_SCRIPT, format_record(kept_units, switchover_until), seconds=seconds)
 
 
@@ -446,6 +509,12 @@ def list_guarded_cron_files() -> list[str]:
     paths = [path for pattern in patterns for path in ROOT.glob(pattern) if path.is_file()]
     names = [str(path.relative_to(ROOT)) for path in sorted(paths)]
     return [f"/{name}" for name in names if "active.target" in read_file(name)]
+
+
+def read_installed_hash() -> str:
+    """Return the hash of the version that the node has last installed, or "" if that has failed."""
+    is_installed = (ROOT / "etc/bootstrap/setup.done").exists()
+    return read_file("etc/bootstrap/setup.version").strip() if is_installed else ""
 
 
 def read_report() -> dict[str, Any]:
@@ -461,4 +530,6 @@ def read_report() -> dict[str, Any]:
         "running_units": [name for name, unit in units.items() if not is_down(unit)],
         "cron_files": list_guarded_cron_files(),
         "directories": list_shared_directories(),
+        "mount_units": sorted(list_mount_units(units)),
+        "installed_hash": read_installed_hash(),
     }

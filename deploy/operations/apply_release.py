@@ -63,7 +63,7 @@ from deploy.status.fetch import (
 )
 from deploy.status.hints import format_hint, format_name_list
 from deploy.status.node_view import NodeView
-from deploy.status.service_stop import list_held_nodes
+from deploy.status.service_stop import find_stop
 from deploy.util.checkout import CHECKOUT_DIR
 from deploy.util.environment import RootRequiredError
 
@@ -536,7 +536,8 @@ def describe_result(view: ClusterView, release: Release, request: ChangeRequest)
         yield view.summary if is_served else UNSERVED_NOTICE
         yield failure
         return
-    held_nodes = list_held_nodes(view.nodes)  # Their remedy would undo only a part of `stop`.
+    # The remedy for a node that awaits `start` would undo only a part of `stop`.
+    excused_nodes = {*release.drained, *filter(find_stop(view.nodes).affects, release.nodes)}
     for node in view.nodes:
         if not node.is_reachable:
             yield (
@@ -552,7 +553,7 @@ def describe_result(view: ClusterView, release: Release, request: ChangeRequest)
                 f"{node.node} still runs agent build {running_build} and will update to"
                 f" {release.build}. The nodes update one at a time."
             )
-        elif node.is_declining_role and node.node not in (*release.drained, *held_nodes):
+        elif node.is_declining_role and node.node not in excused_nodes:
             hint = format_hint(node.get_reason_fields("reason"), node.node)
             yield f"{node.reason.rstrip('.')}{hint}."
     if not view.is_reachable:

@@ -1,6 +1,6 @@
-"""Fetch the lines that explain a failure from the nodes' journals, for the screen of `status`.
+"""Fetch the lines that explain a failure from the nodes' journals, for `status` and `start`.
 
-A journal may contain secrets, so the lines must be shown only on the operator's terminal.
+A journal may contain secrets, so `status`, which monitoring runs, shows them only on a terminal.
 """
 
 import re
@@ -31,12 +31,14 @@ MAX_ENTRIES = 2000
 COLOR_PATTERN = re.compile(r"\x1b\[[\d;]*m")
 
 
-def fetch_error_lines(access: NodeAccess, failing_nodes: Sequence[FailingNode]) -> list[ErrorLine]:
+def fetch_error_lines(
+    access: NodeAccess, failing_nodes: Sequence[FailingNode], timeout_seconds: float | None = None
+) -> list[ErrorLine]:
     """Return each of the nodes' errors once, the most telling first.
 
     This asks no questions, and leaves out a node that fails or does not answer in time.
     """
-    entries = read_newest_entries(access, failing_nodes)[::-1]
+    entries = read_newest_entries(access, failing_nodes, timeout_seconds or TIMEOUT_SECONDS)[::-1]
     rankings = [
         rank_latest_errors([entry for entry in entries if entry.node == node.name])
         for node in failing_nodes
@@ -60,7 +62,9 @@ def is_said_by_status(error: JournalEntry) -> bool:
     return is_consequence(error) and unit in (CHECK_UNIT, SETUP_UNIT)
 
 
-def read_newest_entries(access: NodeAccess, nodes: Sequence[FailingNode]) -> list[JournalEntry]:
+def read_newest_entries(
+    access: NodeAccess, nodes: Sequence[FailingNode], timeout_seconds: float
+) -> list[JournalEntry]:
     """Return the entries that the nodes send within the timeout, each node's newest first."""
     queries = {}
     for node in nodes:
@@ -69,7 +73,7 @@ def read_newest_entries(access: NodeAccess, nodes: Sequence[FailingNode]) -> lis
             options.append(f"--since=@{node.since:.0f}")
         queries[node.name] = JournalQuery(options, node.units)
     entries: list[JournalEntry] = []
-    last_wait_at = time.monotonic() + TIMEOUT_SECONDS - MERGE_SECONDS
+    last_wait_at = time.monotonic() + timeout_seconds - MERGE_SECONDS
 
     def collect_entries() -> None:
         # The lab refuses a user other than root, and `ssh` may not be installed.
@@ -85,5 +89,5 @@ def read_newest_entries(access: NodeAccess, nodes: Sequence[FailingNode]) -> lis
     # Even building the command line can block, because `ssh -G` may look up a name.
     thread = Thread(target=collect_entries, daemon=True)
     thread.start()
-    thread.join(TIMEOUT_SECONDS)
+    thread.join(timeout_seconds)
     return list(entries)

@@ -10,19 +10,22 @@ from http import HTTPStatus
 from typing import Annotated, Any, NamedTuple
 
 from agent.config.release import Release
+from agent.config.service_stop import ServiceStop
 from agent.util.json_codec import from_json
 from deploy import CommandError
 from deploy.node_programs import hold_program
 from deploy.operations.apply_release import (
     ClusterSession,
+    publish_change,
     require_latest_release,
     require_root_for_lab,
 )
 from deploy.operations.node_access import NodeAccess, NodeAccessError, open_node_access
 from deploy.operations.release_site import open_release_site
 from deploy.operations.signing_key import resolve_signing_key
-from deploy.release.edit import drop_expired_directives, validate_may_sign
+from deploy.release.edit import ReleaseEdit, drop_expired_directives, validate_may_sign
 from deploy.release.publish import Publication, SignedRelease
+from deploy.release.service_stop import get_service_stop
 from deploy.status.fetch import (
     PARSE_ERRORS,
     ClusterEndpoints,
@@ -46,6 +49,8 @@ class HoldState(NamedTuple):
     obstacle: Annotated[str, "obstacle"] = ""  # Why a hold could not be confirmed.
     killed_units: Annotated[tuple[str, ...], "killed_units"] = ()  # These did not stop in time.
     writer: Annotated[str, "writer"] = ""  # A process that writes to the data of a stopped service.
+    mount_units: Annotated[tuple[str, ...], "mount_units"] = ()  # These are part of the service.
+    installed_hash: Annotated[str, "installed_hash"] = ""  # The end of the version's name.
 
 
 class NodeReport(NamedTuple):
@@ -64,6 +69,7 @@ class NodeSurvey:
     release: Release  # The release that is in effect.
     reports: dict[str, NodeReport] = field(default_factory=dict)
     errors: dict[str, str] = field(default_factory=dict)  # Why each other node is missing.
+    published_release: SignedRelease | None = None
 
     @cached_property
     def access(self) -> NodeAccess:
@@ -81,14 +87,39 @@ class NodeSurvey:
         return [report.view for report in self.reports.values()]
 
     @property
-    def unchanged_publication(self) -> Publication:
-        """The result of a command that has published nothing."""
-        return Publication(self.signed_release, self.signed_release)
+    def stop(self) -> ServiceStop:
+        """The stop that the release records."""
+        return get_service_stop(self.release) or ServiceStop()
+
+    @property
+    def undrained_nodes(self) -> list[str]:
+        """The nodes that the release allows to become active."""
+        return [name for name in self.release.nodes if name not in self.release.drained]
+
+    @property
+    def publication(self) -> Publication:
+        """The release that the command has found, and the one that it has last published."""
+        return Publication(self.signed_release, self.published_release or self.signed_release)
 
     @property
     def switchover_until(self) -> int:
         """The time at which the release's switchover ends, or 0 if it has none."""
         return self.release.preferred.until if self.release.preferred else 0
+
+    def publish(self, edit: ReleaseEdit) -> None:
+        """Publish a change of the release."""
+        self.published_release = publish_change(self.session, edit).after
+        self.release = self.published_release.release
+
+    def fetch_reports(self) -> None:
+        """Ask each node for its report, and note why the others cannot be reached."""
+        self.reports = {}
+        self.errors = {}
+        for name in self.release.nodes:
+            try:
+                self.reports[name] = self.fetch_report(self.access.require_node(name))
+            except NodeAccessError as error:
+                self.errors[name] = str(error)
 
     def fetch_report(
         self,
@@ -110,9 +141,10 @@ class NodeSurvey:
     def describe_running_restore(self) -> Iterator[str]:
         """Yield a warning if the operator has started a database during the stop."""
         for view, hold in self.reports.values():
-            if hold.is_held and hold.has_role and hold.running_units and view.stopped_units:
+            units = [unit for unit in hold.running_units if unit not in hold.mount_units]
+            if hold.is_held and hold.has_role and units and view.stopped_units:
                 yield (
-                    f"warning: this stops {format_name_list(hold.running_units)} on {view.node},"
+                    f"warning: this stops {format_name_list(units)} on {view.node},"
                     " which interrupts any dump that is still loading."
                 )
 
@@ -139,9 +171,5 @@ def survey_nodes(session: ClusterSession) -> NodeSurvey:
         latest = require_latest_release(site, session.state_dir, key)
     validate_may_sign(latest.release, key)
     survey = NodeSurvey(session, latest, drop_expired_directives(latest.release, session.now()))
-    for name in latest.release.nodes:
-        try:
-            survey.reports[name] = survey.fetch_report(survey.access.require_node(name))
-        except NodeAccessError as error:
-            survey.errors[name] = str(error)
+    survey.fetch_reports()
     return survey

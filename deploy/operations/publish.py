@@ -37,7 +37,10 @@ from deploy.operations.lab import provide_service_packages
 from deploy.operations.lab_differences import describe_lab_differences, omit_patch_window
 from deploy.operations.lab_room import validate_lab_has_room
 from deploy.operations.release_site import open_release_site
-from deploy.operations.rollout_progress import RolloutMonitor, has_version_failed
+from deploy.operations.rollout_progress import (
+    build_rollout_request,
+    has_version_failed,
+)
 from deploy.operations.signing_key import resolve_signing_key
 from deploy.operations.undelivered_settings import describe_undelivered_settings
 from deploy.release.application import build_application_files
@@ -54,6 +57,7 @@ from deploy.release.edit import (
 from deploy.release.key_evidence import contradicts_key
 from deploy.release.publish import fetch_and_cache_release
 from deploy.release.published_secrets import compare_applications, review_secrets
+from deploy.release.service_stop import get_service_stop, record_version_in_stop
 from deploy.release.signing import RECOVER_HINT, format_allowed_signers, read_public_key
 from deploy.state_dir import StateDir, get_state_dir
 from deploy.status.cluster_view import (
@@ -241,7 +245,10 @@ def publish_to_cluster(
             has_unapplied_input=has_unapplied_input,
         )
     record_published_nodes(state, nodes_info)
-    wait_and_report(session, publication, request, unreachable_exit_code=0)
+    # Without a stop, the nodes go on by themselves even if this computer cannot watch them.
+    stop = get_service_stop(release)
+    awaits_start = bool(files and stop and stop.version)
+    wait_and_report(session, publication, request, unreachable_exit_code=int(awaits_start))
 
 
 def validate_config_fits_cluster(config: Path, cluster: str, state_dir: Path | None = None) -> None:
@@ -302,11 +309,11 @@ def prepare_config_change(
         if any(has_version_failed(node, application) for node in view.nodes):
             # A new publication number makes the nodes retry a version that has failed.
             application = application._replace(publication=application.publication + 1)
-        release = release._replace(application=application)
+        release = record_version_in_stop(release, release._replace(application=application))
 
     if deferred:
         return PreparedChange(release, files, AGENT_FIRST_REQUEST, has_unapplied_input=True)
-    request = RolloutMonitor(session).build_request() if files else DEFAULT_REQUEST
+    request = build_rollout_request(session, release) if files else DEFAULT_REQUEST
     has_unapplied_input = bool(warnings) or lacks_key_for_application(settings, session.state_dir)
     return PreparedChange(release, files, request, has_unapplied_input)
 

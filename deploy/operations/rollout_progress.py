@@ -9,6 +9,7 @@ from agent.util.reason import remove_durations
 from deploy.lab import LAB_STATE_DIR
 from deploy.operations.apply_release import ChangeRequest, ClusterSession, has_refused_release
 from deploy.operations.eligibility import describe_imminent_failback
+from deploy.release.service_stop import get_service_stop
 from deploy.status.cluster_view import ClusterView, Verdict, find_lagging_nodes
 from deploy.status.hints import find_remedy, format_hint
 from deploy.status.lab_memory import describe_memory_shortage, is_lab_full, is_lab_nearly_full
@@ -23,6 +24,10 @@ PLANNED_MOVE_SECONDS = 30.0
 FAILBACK_WAIT_SECONDS = 30.0
 """A failback that has not begun by then is held up, for example by a job."""
 ROLLOUT_FAILURE_CODES = {"application_failed", "application_unreadable"}
+STOP_NOTICE = (
+    "`stop` is in effect, so no version is rolled out now. When the data is ready, run"
+    " `active-passive start`."
+)
 UNSEEN_OUTAGE_WARNING = (
     "the trial cannot see that clients do not reach the service, so the cluster will not go back"
     " by itself. To return to the old version, press Ctrl-C, restore the old files, and repeat"
@@ -179,6 +184,24 @@ class RolloutMonitor:
                 self.progress.report(node.node, node.rollout_message or "")
                 return True
         return False
+
+
+def build_rollout_request(session: ClusterSession, release: Release) -> ChangeRequest:
+    """Return a request that waits for a rollout, unless a stop keeps that from beginning."""
+    stop = get_service_stop(release)
+    if not (stop and stop.node):
+        return RolloutMonitor(session).build_request()
+
+    def has_version_served(view: ClusterView, release: Release) -> bool:
+        version = release.application.version if release.application else None
+        return any(node.application == version for node in view.nodes)
+
+    return ChangeRequest(
+        is_fulfilled=has_version_served,
+        unfulfilled_message="The version has not been tried yet.",
+        list_notices=lambda _view, _release: [STOP_NOTICE],
+        should_stop_waiting=lambda view, release: not find_lagging_nodes(view, release.generation),
+    )
 
 
 def get_serving_seconds_on_trial(view: ClusterView) -> float | None:

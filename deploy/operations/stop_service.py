@@ -10,17 +10,14 @@ from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from typing import NamedTuple
 
+from agent.config.service_stop import ServiceStop
 from agent.service.systemd import DISK_UNIT, omit_service_check
 from deploy import CommandError
 from deploy.node_programs import hold_program
-from deploy.operations.apply_release import publish_change
 from deploy.operations.node_access import NodeAccessError
 from deploy.operations.node_reports import HoldState, NodeReport, NodeSurvey
-from deploy.release.publish import Publication
 from deploy.release.service_stop import (
-    ServiceStop,
     begin_stop,
-    get_service_stop,
     list_nodes_that_may_serve,
 )
 from deploy.status.hints import format_name_list
@@ -38,11 +35,17 @@ MAX_ATTEMPT_SECONDS = 80  # `NodeAccess.call` gives up after two minutes.
 class StopResult(NamedTuple):
     """The outcome of `stop`."""
 
-    publication: Publication
     node: str
     obstacle: str = ""  # Why the data must not be touched. This is empty if the stop is confirmed.
     directories: tuple[str, ...] = ()
     killed_units: tuple[str, ...] = ()
+    mount_units: tuple[str, ...] = ()  # These were stopped with the service.
+
+
+def validate_service_exists(survey: NodeSurvey) -> None:
+    """Raise `CommandError` if the nodes that could be reached have no service."""
+    if survey.views and all(set(view.units) <= {DISK_UNIT} for view in survey.views):
+        raise CommandError("There is nothing to stop, because no node has a unit of a service.")
 
 
 def plan_stop(survey: NodeSurvey) -> ServiceStop:
@@ -52,11 +55,12 @@ def plan_stop(survey: NodeSurvey) -> ServiceStop:
     if not names:
         heading = "Nothing was changed, because no node that may have the data can be reached."
         raise CommandError("\n".join([heading, *survey.errors.values()]))
-    if all(set(view.units) <= {DISK_UNIT} for view in survey.views):
-        raise CommandError("There is nothing to stop, because no node has a unit of a service.")
 
-    earlier = get_service_stop(survey.release)
-    stop = earlier if earlier and earlier.node else describe_state_before_stop(survey)
+    stop = survey.stop
+    if not stop.node:
+        stop = describe_state_before_stop(survey)
+    elif any(map(has_service_failed, survey.views)):  # A `start` has failed meanwhile.
+        stop = stop._replace(was_outage=True)
     node = min(names, key=lambda name: compute_node_cost(survey.reports[name], stop))
     return stop._replace(node=node, held=tuple(survey.reports))
 
@@ -85,7 +89,7 @@ def compute_node_cost(report: NodeReport, stop: ServiceStop) -> tuple[bool, ...]
         not view.has_fresh_status,
         cannot_mount or unfit_code not in (None, "service_failed", "health_check_failed"),
         # `start` must not run a version that is on trial, because it may have damaged the data.
-        view.application is None or view.has_outdated_version,
+        not view.application or view.has_outdated_version,
         view.node != stop.node,
         not report.hold.has_role,
     )
@@ -107,12 +111,16 @@ def describe_plan(survey: NodeSurvey, stop: ServiceStop) -> Iterator[str]:
             f" the data, stop cron on {stop.node} until you have finished."
         )
     yield from survey.errors.values()
-    earlier = get_service_stop(survey.release)
-    if earlier and earlier.node not in ("", stop.node):
-        yield (
-            f"The data moves from {earlier.node} to {stop.node}. Repeat any step that was running"
-            f" on {earlier.node}, because its last writes may be missing."
-        )
+    earlier_node = survey.stop.node
+    if earlier_node not in ("", stop.node):
+        move = f"The data moves from {earlier_node} to {stop.node}."
+        if earlier_node in survey.reports and survey.reports[earlier_node].hold.has_role:
+            yield move
+        else:
+            yield (
+                f"{move} Repeat any step that was running on {earlier_node}, because its last"
+                " writes may be missing."
+            )
     else:
         yield f"The service will be stopped, and {stop.node} will have its data."
     for view, hold in survey.reports.values():
@@ -128,9 +136,8 @@ def stop_service(survey: NodeSurvey, stop: ServiceStop) -> StopResult:
         # The drain makes this node active, and it must not start the service then.
         _, obstacle = wait_for_hold(survey, stop.node, started_at)
         if obstacle:
-            return StopResult(survey.unchanged_publication, stop.node, obstacle)
-    publication = publish_change(survey.session, lambda release: begin_stop(release, stop))
-    survey.release = publication.after.release
+            return StopResult(stop.node, obstacle)
+    survey.publish(lambda release: begin_stop(release, stop))
     others = [name for name in survey.reports if name != stop.node]
     # These nodes cannot start the service, even if they fail to download the release.
     safe_nodes = {name for name in others if try_hold_node(survey, name)}
@@ -140,8 +147,8 @@ def stop_service(survey: NodeSurvey, stop: ServiceStop) -> StopResult:
     try:
         hold, obstacle = wait_for_hold(survey, stop.node, started_at, explain, needs_data=True)
     except NodeAccessError as error:
-        return StopResult(publication, stop.node, str(error))
-    return StopResult(publication, stop.node, obstacle, hold.directories, hold.killed_units)
+        return StopResult(stop.node, str(error))
+    return StopResult(stop.node, obstacle, hold.directories, hold.killed_units, hold.mount_units)
 
 
 def hold_node(survey: NodeSurvey, name: str, *, needs_data: bool) -> NodeReport:
@@ -218,6 +225,6 @@ def explain_obstacle(report: NodeReport, generation: int, safe_nodes: Collection
 
 def list_nodes_without_release(view: NodeView, generation: int) -> set[str]:
     """Return the nodes that lack a release, among a node and the peers that it reaches."""
-    if view.release is None or view.release.effective_generation < generation:
+    if view.release is None or view.generation < generation:
         return {view.node}
     return set(view.release.awaited_nodes)

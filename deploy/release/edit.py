@@ -51,6 +51,7 @@ from deploy.release.service_stop import (
     describe_service_stop,
     get_service_stop,
     keep_drained_after_stop,
+    record_version_in_stop,
 )
 from deploy.release.signing import (
     RECOVER_HINT,
@@ -322,6 +323,7 @@ def build_next_release(
     derive_timing(*with_deferred.settings.base_timing)
     is_setup_applied = "setup" in names and release.application == with_deferred.application
     deferred_changes = "; ".join(describe_release_changes(release, with_deferred))
+    release = record_version_in_stop(before, release)
     return ReleaseDraft(release, setup if is_setup_applied else {}, deferred_changes)
 
 
@@ -391,9 +393,13 @@ def drain_node(release: Release, name: str) -> Release:
     """
     drained = {*release.drained, require_node(release, name)}
     if drained == release.nodes.keys():
+        remedy = "Undrain another node first."
+        stop = get_service_stop(release)
+        if stop and stop.drained:
+            remedy = "`stop` is in effect, so run `active-passive start` first."
         raise CommandError(
             f"Cannot drain {name} because all other nodes are drained, so no node could be active."
-            " Undrain another node first."
+            f" {remedy}"
         )
     preferred = release.preferred
     if preferred and preferred.node == name:
@@ -420,8 +426,10 @@ def set_preferred_node(release: Release, name: str, until: int) -> Release:
             f" {format_utc(release.maintenance_until)}. Run `maintenance off` first."
         )
     if require_node(release, name) in release.drained:
+        stop = get_service_stop(release)
+        command = "start" if stop and name in stop.drained else f"undrain {name}"
         raise CommandError(
-            f"Cannot switch over to {name} because it is drained. Run `undrain {name}` first."
+            f"Cannot switch over to {name} because it is drained. Run `{command}` first."
         )
     return release._replace(preferred=PreferredNode(name, until))
 

@@ -1,31 +1,14 @@
 """Record in a release what `stop` has changed, so that `start` can undo it from any computer.
 
-The record is a key of `release.json` that agents ignore, and that older commands preserve.
+The record is a key of `release.json` that older agents ignore, and that older commands preserve.
 """
 
 from collections.abc import Collection, Iterator
-from typing import Annotated, NamedTuple
 
-from agent.config.release import Release
-from agent.util.json_codec import from_json, to_json
+from agent.config.release import Application, Release
+from agent.config.service_stop import STOP_KEY, ServiceStop, parse_service_stop
+from agent.util.json_codec import to_json
 from deploy import CommandError
-
-STOP_KEY = "stop"
-
-
-class ServiceStop(NamedTuple):
-    """What `stop` has changed, and `start` has yet to undo."""
-
-    # The node that has the data. This is empty once only unreachable nodes are left to release.
-    node: Annotated[str, "node"] = ""
-    # The nodes that `stop` has drained. A node that was drained before is not among them.
-    drained: Annotated[tuple[str, ...], "drained"] = ()
-    # The nodes on which `stop` keeps the service from starting.
-    held: Annotated[tuple[str, ...], "held"] = ()
-    # The timers and optional units that an operator had stopped before. They stay stopped.
-    kept_units: Annotated[tuple[str, ...], "kept_units"] = ()
-    # Whether the service was already down, so that the nodes' failures have a common cause.
-    was_outage: Annotated[bool, "outage"] = False
 
 
 def get_service_stop(release: Release) -> ServiceStop | None:
@@ -33,13 +16,12 @@ def get_service_stop(release: Release) -> ServiceStop | None:
     if STOP_KEY not in release.unknown:
         return None
     try:
-        stop: ServiceStop = from_json(ServiceStop, release.unknown[STOP_KEY])
+        return parse_service_stop(release)
     except (KeyError, TypeError, ValueError) as error:
         raise CommandError(
             f"The key `{STOP_KEY}` of release {release.generation} cannot be read. If a newer"
             " version of active-passive published the release, update this installation."
         ) from error
-    return stop
 
 
 def set_service_stop(release: Release, stop: ServiceStop | None) -> Release:
@@ -65,6 +47,8 @@ def begin_stop(release: Release, stop: ServiceStop) -> Release:
     stop = stop._replace(
         drained=tuple(name for name in candidates if name != stop.node),
         held=tuple(sorted({*earlier.held, *stop.held})),
+        version=earlier.version,
+        canary="",
     )
     preferred = release.preferred
     if preferred and preferred.node != stop.node:
@@ -84,8 +68,49 @@ def end_stop(release: Release, released_nodes: Collection[str]) -> Release:
     still_held = tuple(name for name in stop.held if name not in released_nodes)
     still_drained = tuple(name for name in stop.drained if name in still_held)
     drained = [name for name in release.drained if name not in stop.drained or name in still_held]
-    rest = stop._replace(node="", drained=still_drained, held=still_held) if still_held else None
-    return set_service_stop(release._replace(drained=drained), rest)
+    rest = stop._replace(node="", drained=still_drained, held=still_held, version="", canary="")
+    return set_service_stop(release._replace(drained=drained), rest if still_held else None)
+
+
+def record_version_in_stop(previous: Release, release: Release) -> Release:
+    """Return the release with its version noted for `start`, if that is published during a stop."""
+    stop = get_service_stop(release)
+    if not (stop and stop.node) or identify_version(release) == identify_version(previous):
+        return release
+    version = release.application.version if release.application else ""
+    return set_service_stop(release, stop._replace(version=version, canary=""))
+
+
+def identify_version(release: Release) -> tuple[str, int] | None:
+    """Return what changes whenever a version of the service is published, even a second time."""
+    application = release.application
+    return (application.version, application.publication) if application else None
+
+
+def request_trial(release: Release, name: str, version: str) -> Release:
+    """Return the release that makes a node install and try a version afresh, during a stop."""
+    stop, application = require_version_of_stop(release, version)
+    application = application._replace(publication=application.publication + 1)
+    stop = stop._replace(version=version, canary=name)
+    return set_service_stop(release._replace(application=application), stop)
+
+
+def move_data_to_canary(release: Release, name: str, version: str) -> Release:
+    """Return the release that drains all nodes except the one that has the version to run."""
+    stop, _ = require_version_of_stop(release, version)
+    release = begin_stop(release, stop._replace(node=name))
+    stop = parse_service_stop(release)._replace(version=version, canary=name)
+    return set_service_stop(release, stop)
+
+
+def require_version_of_stop(release: Release, version: str) -> tuple[ServiceStop, Application]:
+    """Return a release's stop and application. Raise `CommandError` if either has changed."""
+    stop = get_service_stop(release)
+    if not (stop and stop.node and release.application and release.application.version == version):
+        raise CommandError(
+            "Somebody has just ended the stop or published a version. Run this command again."
+        )
+    return stop, release.application
 
 
 def keep_drained_after_stop(release: Release, name: str) -> Release:
@@ -100,13 +125,20 @@ def keep_drained_after_stop(release: Release, name: str) -> Release:
 def describe_service_stop(stop: ServiceStop) -> str:
     """Return the record of a stop as text for the list of a release's changes."""
     state = f"data on {stop.node}" if stop.node else f"left on {' '.join(stop.held)}"
+    if stop.version:
+        state += f", version {stop.version}"
+    if stop.canary:
+        state += f" on {stop.canary}"
     return f"{state}, `start` undrains {' '.join(stop.drained) or 'no node'}"
 
 
 def describe_threats_to_stop(previous: Release | None, release: Release) -> Iterator[str]:
     """Yield a warning for each change by which a command other than `start` weakens a stop."""
     stop = get_service_stop(release)
-    if previous is None or stop is None or stop != get_service_stop(previous):
+    earlier = get_service_stop(previous) if previous else None
+    if not (previous and stop and earlier):
+        return
+    if stop._replace(version="", canary="") != earlier._replace(version="", canary=""):
         return
     for name in previous.drained:
         if name in release.drained:

@@ -33,6 +33,7 @@ from deploy.status.lab_memory import MEMORY_MESSAGE, is_lab_full
 from deploy.status.node_view import PEER_RESPONDS, NodeView, build_node_view
 from deploy.status.outage import explain_outage
 from deploy.status.port_probe import PortProbe, is_service_port_tested
+from deploy.status.service_stop import NO_FAILOVER_VERDICT, is_failover_held
 
 
 class Verdict(str, Enum):
@@ -238,6 +239,8 @@ def build_cluster_view(
                 f"Clients reach {active.node} at {address}, but the shared disk is full, so writes"
                 " may fail."
             )
+        if is_failover_held(nodes):
+            summary = f"{NO_FAILOVER_VERDICT} {summary}"
     else:
         summary = restore_backticks(explain_outage(cluster, nodes, frontend_error).summary)
     return ClusterView(

@@ -102,6 +102,12 @@ REMEDY_BY_CODE = {
     "updates_failed": IN_MESSAGE,
 }
 """The remedy for each reason, whereas a warning brings its own. `{node}` has the problem."""
+REMEDY_BY_CODE_DURING_STOP = REMEDY_BY_CODE | {
+    "late_start": f"{READ_LOGS}. If the service was only slow, raise `start_seconds`",
+    "service_failed": READ_LOGS,
+    "stopped_by_hand": READ_LOGS,
+}
+"""The remedies for the node that has the data of a stop, where only `start` may try again."""
 
 
 def walk_causes(reason: ReasonFields) -> Iterator[ReasonFields]:
@@ -127,16 +133,19 @@ def collect_reason_codes(reason: ReasonFields) -> set[str]:
     return {cause["code"] for cause in walk_causes(reason)}
 
 
-def find_remedy(reason: ReasonFields, node_name: str, default: str = "") -> str:
+def find_remedy(
+    reason: ReasonFields, node_name: str, default: str = "", *, is_during_stop: bool = False
+) -> str:
     """Return the remedy for a reason of the named node, or `default` if its code is not listed.
 
     The innermost cause that has a remedy decides, because it is the most specific one.
     """
+    remedies = REMEDY_BY_CODE_DURING_STOP if is_during_stop else REMEDY_BY_CODE
     for cause in reversed(list(walk_causes(reason))):
-        if cause["code"] in REMEDY_BY_CODE:
+        if cause["code"] in remedies:
             unit = shlex.quote(cause.get("unit", "UNIT"))
             peer = shlex.quote(cause.get("peer", "NODE"))
-            return REMEDY_BY_CODE[cause["code"]].format(node=node_name, unit=unit, peer=peer)
+            return remedies[cause["code"]].format(node=node_name, unit=unit, peer=peer)
     return default.format(node=node_name)
 
 

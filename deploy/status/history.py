@@ -31,6 +31,8 @@ PLANNED_HANDOVER_CODES = {"other_first", "drained"}
 """The reason codes of a handover that an operator's command may have caused."""
 ROLLOUT_FAILURE_TOLERANCE_SECONDS = 15.0
 """A rollout is declared failed within this time of the handover that the failure causes."""
+RESTART_SECONDS = 60.0
+"""An agent that `start` has restarted logs that command within this time of stepping down."""
 MAX_HISTORY_BYTES = 1_000_000
 HISTORY_TIMEOUT_SECONDS = 10.0
 
@@ -41,7 +43,8 @@ class HistoryEntry(NamedTuple):
     at: Annotated[str, "at"]
     # One of "role", "fence" (the lease expired), "killed" (units did not stop in time), "job" (a
     # run was lost), "outage" and "served" (a long outage began or ended), "rollout" (one failed),
-    # "aborted" (a start of the service), "release", "refused", "check" and "clock".
+    # "aborted" (a start of the service), "stop" and "start" (these commands), "release",
+    # "refused", "check" and "clock".
     event: Annotated[str, "event"]
     node: Annotated[str, "node"]  # The node that logged the entry.
     active: Annotated[str, "active"] = ""
@@ -158,6 +161,8 @@ def fetch_history(cluster: ClusterEndpoints, now: float) -> RoleHistory:
         events.append({key: value for key, value in values_by_key(entry).items() if value})
     rollouts = [entry for entry in other_entries if entry.event == "rollout"]
     changes = [blame_failed_rollout(change, rollouts) for change in derive_role_changes(logs, now)]
+    starts = [entry for entry in other_entries if entry.event == "start"]
+    changes = [credit_start_command(change, starts) for change in changes]
     outages = merge_outages(outage for log in logs for outage in extract_outages(log))
     return RoleHistory(tuple(changes), tuple(events), errors, outages)
 
@@ -211,6 +216,18 @@ def blame_failed_rollout(change: RoleChange, failures: Iterable[HistoryEntry]) -
         is_move_to_failed_node = change.new_active == failed_node
         if is_near and not is_move_to_failed_node:
             return replace(change, reason=entry.reason, codes=extract_reason_codes(entry))
+    return change
+
+
+def credit_start_command(change: RoleChange, starts: Iterable[HistoryEntry]) -> RoleChange:
+    """Return the role change, with `start` as its reason if that has restarted the node's agent."""
+    if "leaving" not in collect_reason_codes(change.codes.get("why", {})):
+        return change
+    ended_at = change.at - (change.no_active_seconds or 0) if change.new_active else change.at
+    for entry in starts:
+        if entry.node == change.old_active and abs(entry.timestamp - ended_at) < RESTART_SECONDS:
+            reason = f"{entry.node} stepped down in order to start the service afresh"
+            return replace(change, reason=reason, directive="start")
     return change
 
 
@@ -368,7 +385,7 @@ def could_cause_role_change(entry: HistoryEntry, old_active: str, new_active: st
     """Return whether the operator's command in a log entry could explain the given failover."""
     for directive in entry.directive.split(", "):
         command, *arguments = directive.split(" ")
-        if command in ("order", "publish") or arguments == ["off"]:
+        if command in ("order", "publish", "stop", "start") or arguments == ["off"]:
             return True  # These commands can make any node active.
         affected_node = old_active if command == "drain" else new_active
         if affected_node in arguments:

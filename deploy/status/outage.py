@@ -7,6 +7,7 @@ from agent.service.systemd import DISK_UNIT
 from deploy.status.fetch import ClusterEndpoints
 from deploy.status.hints import (
     MAKE_ACTIVE,
+    READ_LOGS,
     WATCH,
     capitalize,
     escape_backticks,
@@ -16,7 +17,13 @@ from deploy.status.hints import (
 from deploy.status.node_view import NodeView
 from deploy.status.problem import Priority, Problem
 from deploy.status.problems import find_problems
-from deploy.status.service_stop import describe_service_stop, is_service_stopped
+from deploy.status.service_stop import (
+    FAILED_START_ADVICE,
+    RUN_START,
+    describe_service_stop,
+    find_stop,
+    is_service_stopped,
+)
 from deploy.status.trial import describe_trial
 from deploy.status.turns import (
     describe_end_of_turn,
@@ -77,7 +84,10 @@ def explain_outage(
     steps = [remedy, describe_end_of_turn(nodes), _suspect_damaged_data(nodes, causes)]
 
     others = [problem for problem in problems if problem not in causes]
-    if _has_quorum(nodes) and (stopped := find_node_with_forgotten_stop(nodes)):
+    if find_stop(nodes).node:
+        steps = [remedy, FAILED_START_ADVICE if _has_quorum(nodes) else ""]
+        others = [problem for problem in others if RUN_START not in problem.remedy]
+    elif _has_quorum(nodes) and (stopped := find_node_with_forgotten_stop(nodes)):
         # The screen may have no room for the other problems, so this one joins the remedy.
         switchover = MAKE_ACTIVE.format(node=stopped.node)
         steps = [step for step in steps if switchover not in step]
@@ -183,6 +193,8 @@ def _find_remedy_in_outage_reports(nodes: Sequence[NodeView]) -> str:
     A node may blame another node, such as the one that is starting the service. The commands in
     the remedy are then for that node.
     """
+    if data_node := find_stop(nodes).node:
+        return capitalize(READ_LOGS.format(node=data_node))
     for node in nodes:
         outage_reason = node.get_reason_fields("outage")
         blamed_node = outage_reason.get("node", node.node)
@@ -234,7 +246,7 @@ def _describe_election(nodes: Sequence[NodeView], *, is_cause_known: bool) -> st
             if node.reason_code == step:
                 return node.reason
     if is_cause_known:
-        return "A failover is in progress"
+        return "" if find_stop(nodes).node else "A failover is in progress"
     reporting = [node for node in nodes if node.role != "unknown"]
     # A candidate knows best what the election is waiting for.
     candidates = [node for node in reporting if node.reason_code == "waits_for_votes"]

@@ -22,7 +22,7 @@ from deploy.status.lab_memory import (
 from deploy.status.node_view import NodeView
 from deploy.status.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem
 from deploy.status.reported_problems import find_quorum_problems, find_reported_problems
-from deploy.status.service_stop import find_leftover_holds, omit_effects_of_stop
+from deploy.status.service_stop import find_unfinished_stop, omit_effects_of_stop
 from deploy.status.trial import describe_trial
 
 LOG_MARGIN_HOURS = 0.25  # An error precedes the failover, and the operator needs time to react.
@@ -61,8 +61,8 @@ def _omit_disk_space_warnings(node: NodeView) -> NodeView:
 def _find_node_problems(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> list[Problem]:
     """Return the problems that the nodes report or have, merged, sorted and worded."""
     current_nodes = [node for node in omit_effects_of_stop(nodes) if node.has_fresh_status]
-    reports = [*find_contact_problems(cluster, nodes), *find_leftover_holds(nodes)]
-    reports += find_differing_units(current_nodes)
+    reports = [*find_contact_problems(cluster, nodes), *find_unfinished_stop(nodes)]
+    reports += find_differing_units([node for node in nodes if node.has_fresh_status])
     reports += find_reported_problems(current_nodes)
     # A missing quorum or standby is worth its own paragraph only if nothing else explains it.
     if not any(report.can_cause_outage for report in reports):

@@ -176,7 +176,7 @@ def _convert_reason(
     message = f"On {NODE_NAMES_PLACEHOLDER}, {text}"
     if has_legacy_remedy(node, text):
         return Problem(priority, message, nodes=(node.node,), is_verbatim=True)
-    remedy = find_remedy(reason, node.node, default_remedy)
+    remedy = find_remedy(reason, node.node, default_remedy, is_during_stop=node.has_data_of_stop)
     # A waiting node may quote the problem of a peer, with a command that only the peer needs.
     may_quote_peer = reason.get("code") in ("application_waits", "updates_wait")
     return Problem(priority, message, remedy, (node.node,), is_verbatim=may_quote_peer)
@@ -212,7 +212,8 @@ def _find_failed_units(nodes: Sequence[NodeView]) -> Iterator[Problem]:
             message += f": {detail}"
         # The active node has made the latest attempt, so its log shows the present cause.
         log_node = next((name for name in names if name in active_names), names[0])
-        remedy = find_remedy({"code": "service_failed"}, log_node)
+        is_during_stop = any(node.has_data_of_stop and node.node in names for node in nodes)
+        remedy = find_remedy({"code": "service_failed"}, log_node, is_during_stop=is_during_stop)
         if advice:
             remedy += f". {advice}"
         return Problem(Priority.NODE_FAULT, message, remedy, tuple(names))

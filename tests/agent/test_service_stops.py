@@ -1,6 +1,7 @@
 """Tests for servers that are down without a crash: after an update, an exit or a slow start."""
 
 import fcntl
+import json
 import os
 import re
 import time
@@ -181,6 +182,94 @@ def test_status_says_whether_the_stop_command_holds_the_node(world, monkeypatch)
     hold_program.write_boot_rule(f"0 {UNIT}")
     world.run()
     assert world.read_status()["held_by_stop"] is True
+
+
+# ---- The hold of `stop`
+
+STOP = {"node": "node1", "drained": ["node2", "node3"], "held": ["node1", "node2", "node3"]}
+
+
+@pytest.fixture
+def held(world, monkeypatch):
+    """Return node1, to which `stop` has given the data."""
+    monkeypatch.setattr(hold_program, "ROOT", Path(world.paths.root))
+    hold_program.write_boot_rule(f"0 {UNIT}")
+    world.paths.manually_stopped_units.write_text(f"0 {UNIT}")
+    world.adopt_release(world.make_release(drained=STOP["drained"], stop=STOP))
+    for peer in world.peers:
+        world.set_peer_voting(peer, unfit=True)
+    return world
+
+
+def test_promotion_does_not_start_a_database_that_was_tried_during_the_stop(held):
+    held.paths.manually_stopped_units.write_text("")  # forget-stop@.service has done this.
+    held.run()
+    assert held.is_active
+    assert held.systemd.units[UNIT] == "inactive"
+    assert held.paths.manually_stopped_units.read_text().split()[1:] == [UNIT]
+
+
+def test_record_of_a_stop_keeps_no_unit_from_starting_without_the_hold(held):
+    """`start` changes the record only once the service runs."""
+    held.paths.hold_boot_rule.unlink()
+    held.paths.manually_stopped_units.write_text("")
+    held.run()
+    assert held.systemd.units[UNIT] == "active"
+
+
+def test_held_node_advises_only_start(held):
+    result = held.run()
+    status = held.read_status()
+    assert status["stop"]["drained"] == STOP["drained"]
+    for text in (status["warning"], status["outage"], status["no_failover"], result.journal):
+        assert "`active-passive start`" in text
+        assert not re.search("undrain|switchover|reset-failed|systemctl start|operator stop", text)
+
+
+def test_held_node_mounts_the_disk_again_and_starts_nothing_else(held):
+    held.join_unit(loader.DISK_UNIT)
+    held.run()
+    held.systemd.units[loader.DISK_UNIT] = "failed"
+    held.run()
+    assert held.systemd.units[loader.DISK_UNIT] == "active"
+    assert held.systemd.units[UNIT] == "inactive"
+
+
+def test_azure_event_for_the_node_with_the_data_is_not_approved_early(held):
+    held.announce_events("Reboot")
+    held.run()
+    held.run()
+    assert held.is_active
+    assert held.list_approved_events() == []
+
+
+def test_history_has_each_stop_and_start_once(held):
+    held.run()
+    held.run()
+    held.paths.hold_boot_rule.unlink()
+    held.run()
+    history = held.paths.history.read_text()
+    assert re.findall('"event": "(stop|start)"', history) == ["stop", "start"]
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "command"),
+    [
+        ({}, {"drained": STOP["drained"], "stop": STOP}, "stop"),
+        ({"drained": STOP["drained"], "stop": STOP}, {}, "start"),
+        (
+            {"drained": STOP["drained"], "stop": STOP},
+            {"drained": ["node3"], "stop": STOP},
+            "undrain node2",
+        ),
+    ],
+)
+def test_release_is_attributed_to_the_command_that_published_it(world, before, after, command):
+    old, new = (
+        loader.parse_release(json.dumps(world.make_release(**fields)).encode())
+        for fields in (before, after)
+    )
+    assert loader.describe_release_changes(new, old, 0) == command
 
 
 # ---- Stops beside a start

@@ -7,15 +7,18 @@ import os
 import shutil
 import subprocess
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
+from agent.config.service_stop import ServiceStop
 from deploy import CommandError
 from deploy.cli.service import start_command
 from deploy.node_programs import hold_program
 from deploy.operations.apply_release import ClusterSession, publish_change
 from deploy.operations.node_reports import HoldState, NodeReport, NodeSurvey
-from deploy.operations.start_service import has_failed_since, is_node_held, is_stop_in_effect
+from deploy.operations.resume_node import has_failed_since, is_node_held
+from deploy.operations.start_service import is_stop_in_effect
 from deploy.operations.stop_service import describe_plan, explain_obstacle, plan_stop
 from deploy.release.edit import (
     deserialize_release,
@@ -23,7 +26,7 @@ from deploy.release.edit import (
     serialize_release,
     set_preferred_node,
 )
-from deploy.release.service_stop import ServiceStop, begin_stop, end_stop, get_service_stop
+from deploy.release.service_stop import begin_stop, end_stop, get_service_stop
 from deploy.status.node_view import NodeView, ReleaseStatus, VoteView
 from tests.deploy.support import fake_cluster, fake_nodes
 from tests.deploy.support.fake_nodes import NODES
@@ -154,7 +157,7 @@ def make_survey(release, *reports):
     [
         pytest.param({}, "node2", id="healthy"),
         pytest.param({"codes": {"unfit": {"code": "service_failed"}}}, "node2", id="failing"),
-        pytest.param({"application": None}, "node1", id="version on trial"),
+        pytest.param({"application": ""}, "node1", id="version on trial"),
         pytest.param({"failed_units": ("active-disk.service",)}, "node1", id="no disk"),
     ],
 )
@@ -198,10 +201,16 @@ def test_held_node_that_cannot_download_the_release_does_not_block_the_stop():
     assert explain_obstacle(report, 5, ["node3"]) == ""
 
 
-def test_cluster_with_only_a_disk_is_refused_before_any_change(release):
-    report = make_report("node1", has_role=True, units=("active-disk.service",))
-    with pytest.raises(CommandError, match="nothing to stop"):
-        plan_stop(make_survey(release, report))
+def test_stop_without_a_service_says_only_that_there_is_nothing_to_stop(cluster, monkeypatch):
+    def call_node(_survey, name):
+        return make_report(name, has_role=name == "node1", units=("active-disk.service",))
+
+    monkeypatch.setattr(NodeSurvey, "fetch_report", call_node)
+    result = cluster.run("stop")
+    assert isinstance(result.exception, CommandError)
+    assert "nothing to stop" in str(result.exception)
+    assert result.output == ""
+    assert cluster.read_release().drained == []
 
 
 @pytest.mark.parametrize(("serving_seconds", "was_outage"), [(4, True), (3600, False)])
@@ -301,6 +310,34 @@ def test_only_a_process_that_writes_to_the_data_is_an_obstacle(tmp_path):
     with (tmp_path / "table").open("a"):
         (writer,) = hold_program.describe_writers([str(tmp_path)])
     assert_names(writer, str(os.getpid()))
+
+
+@pytest.fixture
+def idle_shell(tmp_path, monkeypatch):
+    """Return a process that has the directory `data` as its working directory, and nothing more."""
+    monkeypatch.setattr(hold_program, "ROOT", tmp_path)
+    (tmp_path / "data").mkdir()
+    with subprocess.Popen(["cat"], cwd=tmp_path / "data", stdin=subprocess.PIPE) as process:
+        yield process
+
+
+def test_working_directory_keeps_the_data_mounted(tmp_path, idle_shell):
+    (user,) = hold_program.describe_users([str(tmp_path / "data")])
+    assert_names(user, str(idle_shell.pid), "cat")
+
+
+def test_process_of_the_service_does_not_keep_the_data_mounted(tmp_path, idle_shell):
+    cgroups = Path(f"/proc/{idle_shell.pid}/cgroup").read_text()
+    hold_program.write_durably("run/bootstrap/groups", cgroups.rpartition(":")[2])
+    assert list(hold_program.describe_users([str(tmp_path / "data")])) == []
+
+
+def test_process_that_ends_during_the_scan_is_skipped(tmp_path, idle_shell):
+    with (tmp_path / "data/table").open("a"):
+        writers = hold_program.describe_writers([str(tmp_path / "data")])
+        assert_names(next(writers), str(os.getpid()))
+        idle_shell.communicate()
+        assert list(writers) == []
 
 
 def test_demotion_during_the_last_step_of_a_hold_is_an_obstacle(tmp_path, monkeypatch):

@@ -1,0 +1,229 @@
+"""Start the service with the version that was published during a stop, and with no other one.
+
+An active node installs nothing. So unless the node with the data has that version, a drained node
+installs it, and then gets the data. The other nodes stay drained until its trial has passed.
+"""
+
+import time
+
+from agent.config.service_stop import ServiceStop
+from agent.config.timing import CANARY_START_TIMEOUT_SECONDS
+from agent.protocol.rollout import APPLICATION_TRIAL_SECONDS
+from agent.util.node_warning import PUBLISH_COMMAND
+from deploy import CommandError
+from deploy.node_programs import hold_program
+from deploy.operations.node_access import NodeAccessError
+from deploy.operations.node_reports import NodeReport, NodeSurvey
+from deploy.operations.resume_node import (
+    StartFailure,
+    explain_failed_start,
+    fetch_node_views,
+    finish_work_on_data,
+    locate_errors,
+    release_undrained_node,
+    validate_data_is_unused,
+    wait_until_serving,
+)
+from deploy.operations.rollout_progress import (
+    ROLLOUT_TIMEOUT_SECONDS,
+    ProgressLog,
+    has_version_failed,
+)
+from deploy.operations.stop_service import plan_stop, stop_service
+from deploy.release.service_stop import (
+    list_nodes_that_may_serve,
+    move_data_to_canary,
+    request_trial,
+)
+from deploy.status.failing_nodes import SETUP_UNIT
+from deploy.status.node_view import NodeView
+
+ABSENCE_SECONDS = 120  # An installation may reboot its node.
+TRIAL_TIMEOUT_SECONDS = 900
+
+
+def start_published_version(survey: NodeSurvey, version: str) -> StartFailure | None:
+    """Run a version until its trial has passed, or return why it has not. Raises `CommandError`."""
+    name = survey.stop.node
+    if survey.undrained_nodes != [name] or not has_version(survey.reports[name], version):
+        stop = plan_stop(survey)
+        name = choose_node_for_version(survey, stop, version)
+        renew_stop(survey, stop)
+    if name == survey.stop.node:
+        resume_with_version(survey, name, version)
+    elif failure := install_version(survey, name, version):
+        return failure
+    else:
+        hand_data_over(survey, name, version)
+    # A new version may have to migrate the data first.
+    failure = wait_until_serving(survey, [name], CANARY_START_TIMEOUT_SECONDS)
+    return failure or wait_for_trial(survey, name, version)
+
+
+def has_version(report: NodeReport, version: str) -> bool:
+    """Return whether a node has installed a version, whether or not that has served."""
+    view, hold = report
+    if view.application:
+        return view.application == version
+    return bool(hold.installed_hash) and version.endswith(hold.installed_hash)
+
+
+def choose_node_for_version(survey: NodeSurvey, stop: ServiceStop, version: str) -> str:
+    """Return the node that is to run a version. Raise `CommandError` if there is none."""
+    holder = survey.reports[stop.node]
+    if has_version(holder, version):
+        return stop.node
+    names = [name for name in list_nodes_that_may_serve(survey.release) if name != stop.node]
+    views = [view for view in survey.views if view.node in names and view.has_fresh_status]
+    # As in any rollout, a node that has no working version to lose goes first.
+    chosen = min(
+        views,
+        key=lambda view: (
+            view.application != version,
+            bool(view.application),
+            bool(view.unfit_reason),
+        ),
+        default=None,
+    )
+    if not holder.hold.directories:
+        obstacle = "the data cannot move to another node without a shared disk"
+    elif chosen is None:
+        obstacle = "no node that `stop` has drained can be reached to install it"
+    elif chosen.application == version:
+        return chosen.node
+    elif holder.view.stop is None:
+        obstacle = f"the agent on {stop.node} is too old to roll it out during a stop"
+    elif survey.release.maintenance_until:
+        raise CommandError(
+            f"Nothing was changed, because no node installs version {version} in maintenance mode."
+            " Run `active-passive maintenance off`, and then `active-passive start` again."
+        )
+    else:
+        return chosen.node
+    installed = holder.view.application or holder.hold.installed_hash
+    raise CommandError(
+        f"Nothing was changed, because version {version} was published during the stop, and"
+        f" {obstacle}. To start with version {installed}, which {stop.node} has, restore its files,"
+        f" and run {PUBLISH_COMMAND} and `active-passive start`. Then publish the new version. If"
+        " the old one has damaged the data meanwhile, repeat the restore."
+    )
+
+
+def renew_stop(survey: NodeSurvey, stop: ServiceStop) -> None:
+    """Repeat `stop`, if a failed `start` or an `undrain` has undone a part of it."""
+    hold = survey.reports[stop.node].hold
+    if survey.undrained_nodes == [survey.stop.node] == [stop.node] and hold.is_held:
+        return
+    for name, report in survey.reports.items():
+        if report.hold.has_role:
+            validate_data_is_unused(survey, name)
+    survey.session.echo(f"Stopping the service again. {stop.node} gets the data.")
+    obstacle = stop_service(survey, stop).obstacle
+    survey.fetch_reports()
+    if obstacle or survey.errors.keys() & stop.held:
+        problem = obstacle or " ".join(survey.errors.values())
+        raise CommandError(
+            f"The service was not started. {problem} To go on, run `active-passive start` again."
+        )
+
+
+def resume_with_version(survey: NodeSurvey, name: str, version: str) -> None:
+    """Start the service on the node that has the data, and have its version tried if need be."""
+    view = survey.reports[name].view
+    # A trial must not begin before this, because it would count the hold as a failure.
+    release_undrained_node(survey, name)
+    has_failed = has_version_failed(view, survey.release.application)
+    if view.application != version and (survey.stop.canary != name or has_failed):
+        survey.publish(lambda release: request_trial(release, name, version))
+
+
+def install_version(survey: NodeSurvey, name: str, version: str) -> StartFailure | None:
+    """Have a drained node install a version unless it has served there. Return why that failed."""
+    if survey.reports[name].view.application == version:
+        return None
+    validate_data_is_unused(survey, survey.stop.node)
+    survey.session.echo(f"Installing version {version} on {name}.")
+    survey.publish(lambda release: request_trial(release, name, version))
+    if problem := wait_for_installation(survey, name):
+        return StartFailure(problem, locate_errors(survey, name)._replace(units=(SETUP_UNIT,)))
+    return None
+
+
+def wait_for_installation(survey: NodeSurvey, name: str) -> str:
+    """Wait until the rollout wants a node to take over. Return why it does not, or ""."""
+    names = [survey.stop.node, name]
+    progress = ProgressLog(survey.session.echo)
+    last_seen_at = time.monotonic()
+    while time.monotonic() - progress.started_at < ROLLOUT_TIMEOUT_SECONDS:
+        if views := fetch_current_views(survey, names):
+            last_seen_at = time.monotonic()
+            holder, canary = views
+            if has_version_failed(holder, survey.release.application):
+                return describe_failed_version(holder)
+            if holder.awaited_canary == name:
+                blockers = [warning for warning in canary.warnings if warning.blocks_takeover]
+                return f"{name} cannot take the data: {blockers[0]}." if blockers else ""
+            progress.report(name, canary.rollout_message or "")
+        elif time.monotonic() - last_seen_at > ABSENCE_SECONDS:
+            return f"{' or '.join(names)} is down, or has not applied the release."
+        time.sleep(1)
+    return f"{name} has not installed the version in time."
+
+
+def fetch_current_views(survey: NodeSurvey, names: list[str]) -> list[NodeView]:
+    """Return the named nodes' status in that order, or nothing unless all have the release."""
+    try:
+        views = fetch_node_views(survey, names)
+    except NodeAccessError:
+        return []
+    if all(
+        view.has_fresh_status and view.generation >= survey.release.generation for view in views
+    ):
+        return sorted(views, key=lambda view: names.index(view.node))
+    return []
+
+
+def hand_data_over(survey: NodeSurvey, name: str, version: str) -> None:
+    """Lift the hold of a drained node, and drain the node that has the data in its place."""
+    stop = survey.stop
+    finish_work_on_data(survey, stop.node)
+    survey.session.echo(f"Moving the data to {name}, and starting version {version} there.")
+    should_forget_failures = True
+    arguments = (should_forget_failures, stop.kept_units)
+    survey.access.call(name, hold_program.release_passive_node, *arguments)
+    survey.publish(lambda release: move_data_to_canary(release, name, version))
+
+
+def wait_for_trial(survey: NodeSurvey, name: str, version: str) -> StartFailure | None:
+    """Wait until a serving version has passed its trial. Return why it has not, or None."""
+    others = [view for view in survey.views if view.node != name]
+    # The rollout does not try a version again that has served here. But a node with another
+    # version must not take over just because the first seconds have gone well.
+    has_other_version = any(view.application != version for view in others)
+    required_seconds = APPLICATION_TRIAL_SECONDS if has_other_version else 0
+    if has_other_version:
+        survey.session.echo(
+            f"Version {version} runs on {name}. The other nodes stay drained until it has served"
+            f" for {required_seconds:.0f} s."
+        )
+    node = survey.reports[name].view
+    deadline = time.monotonic() + TRIAL_TIMEOUT_SECONDS
+    while time.monotonic() < deadline:
+        for node in fetch_current_views(survey, [name]):
+            if has_version_failed(node, survey.release.application):
+                return StartFailure(describe_failed_version(node), locate_errors(survey, name))
+            if node.failed_units or node.crashes:
+                return explain_failed_start(survey, node)
+            if node.application == version and (node.serving_seconds or 0) >= required_seconds:
+                return None
+        time.sleep(1)
+    message = f"Version {version} has not passed its trial in time: {node.reason}."
+    return StartFailure(message, locate_errors(survey, name))
+
+
+def describe_failed_version(node: NodeView) -> str:
+    """Return why the published version has failed, as a node reports it, and how to replace it."""
+    return (
+        f"The rollout has stopped, because {node.rollout_message}. If the version is at fault,"
+        f" correct your files, and run {PUBLISH_COMMAND}."
+    )

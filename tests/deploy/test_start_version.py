@@ -1,0 +1,140 @@
+"""Test what `publish` records during a stop, and which node `start` then chooses.
+
+tests/protocol/test_rollout_during_stop.py has the agents' part, and tests/lab has both together.
+"""
+
+import pytest
+
+from agent.config.release import Application
+from agent.config.service_stop import ServiceStop
+from deploy import CommandError
+from deploy.operations.apply_release import ClusterSession, publish_change
+from deploy.operations.node_reports import NodeReport
+from deploy.operations.start_version import choose_node_for_version
+from deploy.operations.stop_service import plan_stop
+from deploy.release.edit import drain_node
+from deploy.release.service_stop import (
+    end_stop,
+    get_service_stop,
+    move_data_to_canary,
+    record_version_in_stop,
+    request_trial,
+)
+from tests.deploy.support import fake_cluster
+from tests.deploy.support.fake_nodes import NODES
+from tests.deploy.test_service_stop import make_report, make_survey, stop_on
+from tests.support.messages import assert_names
+
+cluster = fake_cluster.cluster
+
+OLD = "1 aaaaaaaa"
+NEW = "2 bbbbbbbb"
+
+
+def publish(release, version):
+    return record_version_in_stop(release, release._replace(application=Application(version, "")))
+
+
+@pytest.fixture
+def running(cluster):
+    return publish(cluster.read_release(), OLD)
+
+
+@pytest.fixture
+def corrected(running):
+    """Return a release with a stop on node1, during which a new version was published."""
+    return publish(stop_on(running, "node1"), NEW)
+
+
+# ---- The record
+
+
+def test_only_a_version_that_is_published_during_the_stop_is_recorded(running, corrected):
+    assert get_service_stop(running) is None
+    assert get_service_stop(publish(stop_on(running, "node1"), OLD)).version == ""
+    assert get_service_stop(corrected).version == NEW
+    assert get_service_stop(publish(corrected, OLD)).version == OLD
+
+
+def test_repeated_stop_keeps_the_version_and_ends_its_trial(corrected):
+    stop = get_service_stop(stop_on(request_trial(corrected, "node2", NEW), "node1"))
+    assert stop.version == NEW
+    assert stop.canary == ""
+
+
+def test_start_on_another_node_leaves_no_drain_of_its_own(corrected):
+    moved = move_data_to_canary(request_trial(corrected, "node2", NEW), "node2", NEW)
+    assert moved.drained == ["node1", "node3"]
+    assert end_stop(moved, NODES).drained == []
+    assert get_service_stop(end_stop(moved, NODES[1:])) == ServiceStop("", ("node1",), ("node1",))
+
+
+def test_start_moves_nothing_if_a_colleague_has_published_meanwhile(corrected):
+    with pytest.raises(CommandError, match="Somebody"):
+        move_data_to_canary(publish(corrected, "3 cccccccc"), "node2", NEW)
+
+
+@pytest.mark.slow
+def test_publish_names_the_stop_and_does_not_wait_for_a_rollout(cluster, tmp_path):
+    session = ClusterSession("", False, cluster.state)
+    publish_change(session, lambda release: stop_on(release, "node1"))
+    cluster.extra_status = lambda _: {"application": OLD, "version": "0.15.0"}
+    (tmp_path / "setup.sh").write_text("#!/bin/sh\n")
+    config = tmp_path / "cluster.toml"
+    config.write_text('setup = ["setup.sh"]\n')
+    result = cluster.run("publish", "--config", str(config))
+    assert result.exit_code == 1, result.output
+    assert_names(result.output, "`stop`", "`active-passive start`")
+    release = cluster.read_release()
+    assert get_service_stop(release).version == release.application.version
+
+
+# ---- The choice of a node
+
+
+def report(name, application=OLD, *, installed_hash="", is_old=False, directories=("/data",)):
+    stop = None if is_old else ServiceStop("node1")
+    view, hold = make_report(name, has_role=name == "node1", application=application, stop=stop)
+    return NodeReport(view, hold._replace(directories=directories, installed_hash=installed_hash))
+
+
+def choose(release, *reports):
+    survey = make_survey(release, *reports)
+    return choose_node_for_version(survey, plan_stop(survey), NEW)
+
+
+@pytest.mark.parametrize(
+    ("reports", "chosen"),
+    [
+        pytest.param([report("node1"), report("node2"), report("node3")], "node2", id="first"),
+        pytest.param([report("node1"), report("node3")], "node3", id="one is down"),
+        pytest.param([report("node1", NEW), report("node2", NEW)], "node1", id="in place"),
+        pytest.param([report("node1", "", installed_hash="bbbbbbbb")], "node1", id="untried"),
+        pytest.param([report("node1"), report("node2"), report("node3", "")], "node3", id="failed"),
+        pytest.param(
+            [report("node1", is_old=True), report("node2"), report("node3", NEW)],
+            "node3",
+            id="has served",
+        ),
+    ],
+)
+def test_start_chooses_the_node_that_costs_least(corrected, reports, chosen):
+    assert choose(corrected, *reports) == chosen
+
+
+@pytest.mark.parametrize(
+    ("reports", "obstacle"),
+    [
+        ([report("node1")], "no node"),
+        ([report("node1"), report("node3", NEW)], "no node"),
+        ([report("node1", directories=()), report("node2", NEW)], "shared disk"),
+        ([report("node1", is_old=True), report("node2")], "too old"),
+    ],
+    ids=["down", "witness", "no disk", "0.15.0"],
+)
+def test_start_that_cannot_move_the_data_names_the_version_that_can_run(
+    corrected, reports, obstacle
+):
+    with pytest.raises(CommandError, match=obstacle) as refusal:
+        choose(drain_node(corrected, "node3"), *reports)
+    assert_names(str(refusal.value), "Nothing was changed", OLD, "publish --config")
