@@ -2,11 +2,13 @@
 
 import re
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
-from deploy.lab import LOAD_BALANCER_IP
+from deploy.lab import LAB_STATE_DIR, LOAD_BALANCER_IP
 from tests.lab.support.applications import shop
+from tests.lab.support.cluster import CHECKOUT
 from tests.lab.support.disk_lab import SLOW_SECONDS, run_script, succeeds
 from tests.lab.support.example_pages import create_example_lab, read_blocks, run_block, stop_service
 from tests.lab.support.marks import with_no_lab
@@ -94,3 +96,32 @@ def test_shop_is_restored_from_a_dump_although_a_node_is_lost_halfway(tmp_path, 
         assert not re.search("not ready|drained|stopped", run_slow_command("status"))
         run_slow_command("switchover", f"--to={first}")
         assert_clients_read_all_orders(lab)
+
+
+@with_no_lab
+def test_faulty_migration_never_runs_on_the_restored_data(tmp_path, monkeypatch):
+    """The steps are those of the shop's page, and "Publish a correction" of docs/stop.md."""
+    with create_example_lab("shop", tmp_path, monkeypatch).run() as lab:
+        stop_block, _, start_database, _, load, _ = read_blocks("Restore the dump")
+        (correction,) = read_blocks("Publish a correction", CHECKOUT / "docs/stop.md")
+        publish, start = correction.splitlines()
+        run_sql(lab, "node1", "INSERT INTO orders SELECT generate_series(1, 5000), true")
+        run_script(lab, "node1", "systemctl start nightly")
+        migration = Path("migrate.sql")
+        sound_text = migration.read_text()
+        migration.write_text(f"{sound_text}TRUNCATE orders;\n")
+        lab.publish()
+
+        name = stop_service(stop_block)
+        run_block(start_database, name)
+        assert run_sql(lab, name, "SELECT count(*) FROM orders") == "0"
+        run_block(load, name)
+        migration.write_text(f"{sound_text}CREATE INDEX IF NOT EXISTS unsent ON orders (sent);\n")
+        assert "`stop`" in run_block(f"{publish} --cluster {LAB_STATE_DIR} || [ $? = 1 ]")
+        run_block(start)
+        assert_clients_read_all_orders(lab)
+
+        # Any node that still had the faulty version would empty the table when it took over.
+        for name in lab.nodes:
+            run_slow_command("switchover", f"--to={name}")
+            assert_clients_read_all_orders(lab)
