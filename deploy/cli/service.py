@@ -129,12 +129,12 @@ def describe_stop_result(session: ClusterSession, result: StopResult) -> Iterato
         " start the service."
     )
     if result.mount_units:
+        command = shlex.join(["systemctl", "start", *result.mount_units])
         yield (
             "The service is stopped on all nodes, which has also unmounted"
-            f" {format_name_list(result.mount_units)}. Before you touch the data, mount it again:"
+            f" {format_name_list(result.mount_units)}. Before you touch the data, mount it again"
+            f" with `{command}` on {result.node}."
         )
-        command = shlex.join(["systemctl", "start", "--", *result.mount_units])
-        yield f"{format_command(session, f'shell {result.node}')} -- {command}"
     else:
         yield "The service is stopped on all nodes, and it is safe to touch the data."
     if result.directories:

@@ -46,7 +46,7 @@ def start_published_version(survey: NodeSurvey, version: str) -> StartFailure | 
     """Run a version until its trial has passed, or return why it has not. Raises `CommandError`."""
     name = survey.stop.node
     if survey.undrained_nodes != [name] or not has_version(survey.reports[name], version):
-        stop = plan_stop(survey)
+        stop = plan_renewed_stop(survey)
         name = choose_node_for_version(survey, stop, version)
         renew_stop(survey, stop)
     if name == survey.stop.node:
@@ -68,6 +68,15 @@ def has_version(report: NodeReport, version: str) -> bool:
     return bool(hold.installed_hash) and version.endswith(hold.installed_hash)
 
 
+def plan_renewed_stop(survey: NodeSurvey) -> ServiceStop:
+    """Return what `stop` would do now, except that data on a node's own disk stays there."""
+    stop = plan_stop(survey)
+    holder = survey.reports.get(survey.stop.node)
+    if holder and not holder.hold.directories:
+        return stop._replace(node=survey.stop.node)
+    return stop
+
+
 def choose_node_for_version(survey: NodeSurvey, stop: ServiceStop, version: str) -> str:
     """Return the node that is to run a version. Raise `CommandError` if there is none."""
     holder = survey.reports[stop.node]
@@ -75,16 +84,7 @@ def choose_node_for_version(survey: NodeSurvey, stop: ServiceStop, version: str)
         return stop.node
     names = [name for name in list_nodes_that_may_serve(survey.release) if name != stop.node]
     views = [view for view in survey.views if view.node in names and view.has_fresh_status]
-    # As in any rollout, a node that has no working version to lose goes first.
-    chosen = min(
-        views,
-        key=lambda view: (
-            view.application != version,
-            bool(view.application),
-            bool(view.unfit_reason),
-        ),
-        default=None,
-    )
+    chosen = min(views, key=lambda view: compute_canary_cost(view, version), default=None)
     if not holder.hold.directories:
         obstacle = "the data cannot move to another node without a shared disk"
     elif chosen is None:
@@ -107,6 +107,12 @@ def choose_node_for_version(survey: NodeSurvey, stop: ServiceStop, version: str)
         f" and run {PUBLISH_COMMAND} and `active-passive start`. Then publish the new version. If"
         " the old one has damaged the data meanwhile, repeat the restore."
     )
+
+
+def compute_canary_cost(view: NodeView, version: str) -> tuple[bool, ...]:
+    """Return the arguments against running a version on a drained node, the weightiest first."""
+    has_working_version_to_lose = bool(view.application)
+    return (view.application != version, has_working_version_to_lose, bool(view.unfit_reason))
 
 
 def renew_stop(survey: NodeSurvey, stop: ServiceStop) -> None:

@@ -10,8 +10,7 @@ from agent.config.service_stop import ServiceStop
 from deploy import CommandError
 from deploy.operations.apply_release import ClusterSession, publish_change
 from deploy.operations.node_reports import NodeReport
-from deploy.operations.start_version import choose_node_for_version
-from deploy.operations.stop_service import plan_stop
+from deploy.operations.start_version import choose_node_for_version, plan_renewed_stop
 from deploy.release.edit import drain_node
 from deploy.release.service_stop import (
     end_stop,
@@ -100,7 +99,7 @@ def report(name, application=OLD, *, installed_hash="", is_old=False, directorie
 
 def choose(release, *reports):
     survey = make_survey(release, *reports)
-    return choose_node_for_version(survey, plan_stop(survey), NEW)
+    return choose_node_for_version(survey, plan_renewed_stop(survey), NEW)
 
 
 @pytest.mark.parametrize(
@@ -128,9 +127,10 @@ def test_start_chooses_the_node_that_costs_least(corrected, reports, chosen):
         ([report("node1")], "no node"),
         ([report("node1"), report("node3", NEW)], "no node"),
         ([report("node1", directories=()), report("node2", NEW)], "shared disk"),
+        ([report("node1", "", installed_hash=OLD, directories=()), report("node2", NEW)], "disk"),
         ([report("node1", is_old=True), report("node2")], "too old"),
     ],
-    ids=["down", "witness", "no disk", "0.15.0"],
+    ids=["down", "witness", "no disk", "no disk, untried", "0.15.0"],
 )
 def test_start_that_cannot_move_the_data_names_the_version_that_can_run(
     corrected, reports, obstacle

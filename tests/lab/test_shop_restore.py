@@ -100,7 +100,7 @@ def test_shop_is_restored_from_a_dump_although_a_node_is_lost_halfway(tmp_path, 
 
 @with_no_lab
 def test_faulty_migration_never_runs_on_the_restored_data(tmp_path, monkeypatch):
-    """The steps are those of the shop's page, and "Publish a correction" of docs/stop.md."""
+    """Follow the shop's page, and "Publish a correction" of docs/stop.md."""
     with create_example_lab("shop", tmp_path, monkeypatch).run() as lab:
         stop_block, _, start_database, _, load, _ = read_blocks("Restore the dump")
         (correction,) = read_blocks("Publish a correction", CHECKOUT / "docs/stop.md")

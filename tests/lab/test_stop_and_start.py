@@ -223,7 +223,7 @@ def test_failed_start_keeps_the_drains_and_a_later_one_clears_all_failures(proje
         run_script(lab, name, "systemctl stop restore")
 
         output = run_slow_command("start")
-        assert re.findall(r"The backoff of (\w+) ends in", output) == others
+        assert re.findall(r"The backoff of (\w+) ends in", output) == list(lab.nodes)
         services = re.findall(r"^node\d +\d +\w+ +(.*?)   ", run_cli("status"), re.MULTILINE)
         assert sorted(services) == ["last resort", "last resort", "running"]
 

@@ -150,7 +150,7 @@ def test_stop_names_the_mount_unit_that_it_has_stopped(tmp_path):
     with ServiceLab(tmp_path).run() as lab:
         output = run_slow_command("stop")
         assert "safe" not in output
-        run_slow_command(*re.search(r"active-passive (shell \S+ -- .*)", output)[1].split())
+        run_script(lab, "node1", re.search("`(systemctl start .*)` on node1", output)[1])
         run_script(lab, "node1", "echo restored > /srv/data/table")
         run_slow_command("start")
         assert run_script(lab, "node1", "cat /srv/data/table") == "restored"

@@ -94,7 +94,7 @@ def test_earlier_version_that_no_node_has_gets_a_trial(make_rollout_cluster):
 
 @pytest.mark.parametrize("data_node", [pytest.param("node1", marks=LONG), "node2"])
 def test_earlier_version_runs_on_a_node_that_still_has_it(make_rollout_cluster, data_node):
-    """The faulty version has passed its trial on node2, and has not reached node1."""
+    """Let the faulty version pass its trial on node2, without reaching node1."""
     cluster = make_rollout_cluster(1, kind=StoppedCluster, look_seconds=5)
     cluster.change("two")
     cluster.wait_for(lambda: cluster.step.state == "tries")
@@ -113,7 +113,7 @@ def test_earlier_version_runs_on_a_node_that_still_has_it(make_rollout_cluster, 
 
 
 def test_version_that_replaces_the_one_on_trial_is_not_taken_for_installed(cluster):
-    """A `publish` of 0.15.0 leaves the record as it is."""
+    """Publish as 0.15.0 does, which leaves the record as it is."""
     cluster.publish_version("two")
     cluster.install_on("node2")
     cluster.hand_data_over("node2")
