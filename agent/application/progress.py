@@ -52,9 +52,10 @@ def describe_rollout_wait(version: str, step: RolloutStep, context: ClusterConte
     if step.state == RolloutState.WAITING:
         blocker = describe_rollout_reason(step.reason)
         return f"the rollout of version {version} is blocked: {blocker}"
-    if context.node_name in context.stop.drained:
+    is_canary_of_start = context.node_name == context.stop.canary
+    if context.node_name in context.stop.drained and not is_canary_of_start:
         return f"the node will install version {version} when `start` has ended the stop"
-    if context.node_name in context.drained:
+    if context.node_name in context.drained and not is_canary_of_start:
         return f"the node is drained, and will install version {version} after `undrain`"
     if step.node is None:
         return f"the node is waiting for its turn to install version {version}"
