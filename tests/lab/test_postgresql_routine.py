@@ -82,7 +82,9 @@ def test_partial_restores_work_and_an_instance_on_one_node_is_noticed(tmp_path, 
         run_script(lab, "node1", "pg_createcluster --start 17 second; systemctl daemon-reload")
 
         def is_reported():
-            return "postgresql@17-second.service" in lab.fetch_status("node1").get("units", ())
+            status = lab.fetch_status("node1")
+            is_listed = "postgresql@17-second.service" in status.get("units", ())
+            return is_listed and not status["outage"]
 
-        lab.wait_for("the new instance is a primary unit", is_reported, SLOW_SECONDS)
+        lab.wait_for("the new instance runs as a primary unit", is_reported, SLOW_SECONDS)
         assert_names(run_slow_command("status"), "17-second", "drain node2", "drain node3")
