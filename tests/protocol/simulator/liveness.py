@@ -1,4 +1,4 @@
-"""Check that an outage beside a healthy node ends, as docs/service.md promises.
+"""Check that an outage beside a healthy node ends, as docs/outages.md promises.
 
 If an undrained node reaches a majority and could start the service within `start_seconds`, clients
 are served within 240 seconds. That is the time for three nodes with the default settings. Short
