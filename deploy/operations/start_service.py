@@ -24,7 +24,8 @@ from deploy.operations.rollout_progress import RolloutMonitor, explain_failed_ve
 from deploy.operations.start_version import start_published_version
 from deploy.release.service_stop import end_stop, get_service_stop
 from deploy.status.cluster_view import ClusterView, Verdict, fetch_cluster_view
-from deploy.status.hints import format_age, format_hint, format_name_list
+from deploy.status.hints import collect_reason_codes, format_age, format_hint, format_name_list
+from deploy.status.node_view import NodeView
 
 
 class StartResult(NamedTuple):
@@ -109,6 +110,12 @@ def validate_nodes_can_start(survey: NodeSurvey) -> None:
         )
 
 
+def reports_lifted_hold(survey: NodeSurvey, node: NodeView) -> bool:
+    """Return whether a node has yet to notice that this command has lifted its hold."""
+    was_held = node.node in survey.reports and survey.reports[node.node].hold.is_held
+    return was_held and "stopped_by_hand" in collect_reason_codes(node.get_reason_fields("reason"))
+
+
 def describe_remains(survey: NodeSurvey, view: ClusterView) -> Iterator[str]:
     """Yield a line for each thing that is not as in a healthy cluster after `start`."""
     for node in view.nodes:
@@ -121,7 +128,7 @@ def describe_remains(survey: NodeSurvey, view: ClusterView) -> Iterator[str]:
                 f"The backoff of {node.node} ends in {format_age(node.backoff_seconds)}, at"
                 f" {ends_at}. Until then, the node {effect} only as a last resort."
             )
-        elif node.is_declining_role:
+        elif node.is_declining_role and not reports_lifted_hold(survey, node):
             hint = format_hint(node.get_reason_fields("reason"), node.node)
             yield f"{node.reason.rstrip('.')}{hint}."
     for node in view.nodes:

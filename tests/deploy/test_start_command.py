@@ -123,3 +123,15 @@ def test_failed_start_shows_its_errors_and_a_later_one_the_backoff(cluster, node
     nodes.started_status = {"resting_seconds": 3000}
     assert_names(cluster.run_checked("start"), "The backoff of node1")
     assert cluster.read_release().drained == []
+
+
+def test_standby_that_has_not_noticed_the_start_gets_no_advice(cluster, nodes):
+    """A standby may apply the release before its next look at its units."""
+    reason = {"code": "passive", "cause": {"code": "stopped_by_hand", "unit": "mariadb.service"}}
+    stale = {"reason": "node3 stays passive because of a manual stop", "codes": {"reason": reason}}
+    cluster.extra_status = lambda name: (
+        nodes.build_status(name) | (stale if name == "node3" else {})
+    )
+    output = cluster.run_checked("start")
+    assert "manual stop" not in output
+    assert "switchover" not in output
