@@ -29,6 +29,7 @@ from deploy.operations.start_service import (
     is_stop_in_effect,
     start_service,
 )
+from deploy.operations.start_version import describe_interruption_of_clients
 from deploy.operations.stop_service import (
     StopResult,
     describe_interrupted_work,
@@ -159,7 +160,7 @@ def start_command(session: ClusterSession) -> None:
     The exit code is 0 if clients are served, 1 if not, and 2 on an error.
     """
     survey = survey_nodes(session)
-    for warning in survey.describe_running_restore():
+    for warning in [*survey.describe_running_restore(), *describe_interruption_of_clients(survey)]:
         session.echo(warning)
         confirm_at_terminal()
     has_stop = is_stop_in_effect(survey)

@@ -309,7 +309,8 @@ def prepare_config_change(
         if any(has_version_failed(node, application) for node in view.nodes):
             # A new publication number makes the nodes retry a version that has failed.
             application = application._replace(publication=application.publication + 1)
-        release = record_version_in_stop(release, release._replace(application=application))
+        changed = release._replace(application=application)
+        release = record_version_in_stop(release, changed, is_requested=True)
 
     if deferred:
         return PreparedChange(release, files, AGENT_FIRST_REQUEST, has_unapplied_input=True)

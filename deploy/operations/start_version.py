@@ -5,6 +5,7 @@ installs it, and then gets the data. The other nodes stay drained until its tria
 """
 
 import time
+from collections.abc import Iterator
 
 from agent.config.service_stop import ServiceStop
 from agent.config.timing import CANARY_START_TIMEOUT_SECONDS
@@ -60,6 +61,18 @@ def start_published_version(survey: NodeSurvey, version: str) -> StartFailure | 
     return failure or wait_for_trial(survey, name, version)
 
 
+def describe_interruption_of_clients(survey: NodeSurvey) -> Iterator[str]:
+    """Yield a warning if `start` has to stop a service that has come up by itself."""
+    version = survey.stop.version
+    for report in survey.reports.values():
+        is_serving = report.view.serving_seconds and not report.hold.is_held
+        if version and is_serving and not has_version(report, version):
+            yield (
+                f"warning: version {version} was published during the stop, so this stops the"
+                f" service on {report.view.node} until another node has installed that version."
+            )
+
+
 def has_version(report: NodeReport, version: str) -> bool:
     """Return whether a node has installed a version, whether or not that has served."""
     view, hold = report
@@ -83,10 +96,18 @@ def choose_node_for_version(survey: NodeSurvey, stop: ServiceStop, version: str)
     if has_version(holder, version):
         return stop.node
     names = [name for name in list_nodes_that_may_serve(survey.release) if name != stop.node]
+    if not holder.hold.directories:
+        # Only the operator knows whether another node has the data, and says so by `undrain`.
+        names = [name for name in names if name in survey.undrained_nodes]
     views = [view for view in survey.views if view.node in names and view.has_fresh_status]
     chosen = min(views, key=lambda view: compute_canary_cost(view, version), default=None)
-    if not holder.hold.directories:
+    alternative = ""
+    if not holder.hold.directories and chosen is None:
         obstacle = "the data cannot move to another node without a shared disk"
+        alternative = (
+            " If another node has the restored data too, as on a file share, you can instead"
+            " undrain that node, and run `active-passive start` to try the new version there."
+        )
     elif chosen is None:
         obstacle = "no node that `stop` has drained can be reached to install it"
     elif chosen.application == version:
@@ -105,7 +126,7 @@ def choose_node_for_version(survey: NodeSurvey, stop: ServiceStop, version: str)
         f"Nothing was changed, because version {version} was published during the stop, and"
         f" {obstacle}. To start with version {installed}, which {stop.node} has, restore its files,"
         f" and run {PUBLISH_COMMAND} and `active-passive start`. Then publish the new version. If"
-        " the old one has damaged the data meanwhile, repeat the restore."
+        f" the old one has damaged the data meanwhile, repeat the restore.{alternative}"
     )
 
 

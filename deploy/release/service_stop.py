@@ -72,12 +72,21 @@ def end_stop(release: Release, released_nodes: Collection[str]) -> Release:
     return set_service_stop(release._replace(drained=drained), rest if still_held else None)
 
 
-def record_version_in_stop(previous: Release, release: Release) -> Release:
-    """Return the release with its version noted for `start`, if that is published during a stop."""
+def record_version_in_stop(
+    previous: Release, release: Release, *, is_requested: bool = False
+) -> Release:
+    """Return the release with its version noted for `start`, if that is published during a stop.
+
+    With `is_requested`, the operator has asked for this version, so it is noted even if it was
+    already published before the stop.
+    """
     stop = get_service_stop(release)
-    if not (stop and stop.node) or identify_version(release) == identify_version(previous):
+    if not (stop and stop.node):
         return release
     version = release.application.version if release.application else ""
+    is_missing = is_requested and stop.version != version
+    if identify_version(release) == identify_version(previous) and not is_missing:
+        return release
     return set_service_stop(release, stop._replace(version=version, canary=""))
 
 

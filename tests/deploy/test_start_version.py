@@ -10,8 +10,12 @@ from agent.config.service_stop import ServiceStop
 from deploy import CommandError
 from deploy.operations.apply_release import ClusterSession, publish_change
 from deploy.operations.node_reports import NodeReport
-from deploy.operations.start_version import choose_node_for_version, plan_renewed_stop
-from deploy.release.edit import drain_node
+from deploy.operations.start_version import (
+    choose_node_for_version,
+    describe_interruption_of_clients,
+    plan_renewed_stop,
+)
+from deploy.release.edit import drain_node, undrain_node
 from deploy.release.service_stop import (
     end_stop,
     get_service_stop,
@@ -74,13 +78,17 @@ def test_start_moves_nothing_if_a_colleague_has_published_meanwhile(corrected):
 
 
 @pytest.mark.slow
-def test_publish_names_the_stop_and_does_not_wait_for_a_rollout(cluster, tmp_path):
+@pytest.mark.parametrize("is_repeated", [False, True], ids=["new", "published before"])
+def test_publish_names_the_stop_and_does_not_wait_for_a_rollout(cluster, tmp_path, is_repeated):
     session = ClusterSession("", False, cluster.state)
     publish_change(session, lambda release: stop_on(release, "node1"))
     cluster.extra_status = lambda _: {"application": OLD, "version": "0.15.0"}
     (tmp_path / "setup.sh").write_text("#!/bin/sh\n")
     config = tmp_path / "cluster.toml"
     config.write_text('setup = ["setup.sh"]\n')
+    if is_repeated:
+        cluster.run("publish", "--config", str(config))
+        publish_change(session, lambda release: stop_on(end_stop(release, NODES), "node1"))
     result = cluster.run("publish", "--config", str(config))
     assert result.exit_code == 1, result.output
     assert_names(result.output, "`stop`", "`active-passive start`")
@@ -138,3 +146,19 @@ def test_start_that_cannot_move_the_data_names_the_version_that_can_run(
     with pytest.raises(CommandError, match=obstacle) as refusal:
         choose(drain_node(corrected, "node3"), *reports)
     assert_names(str(refusal.value), "Nothing was changed", OLD, "publish --config")
+
+
+def test_without_a_shared_disk_the_version_starts_on_the_node_that_the_operator_undrains(corrected):
+    """Otherwise a stop could never end if the installed version does not start."""
+    reports = [report(name, directories=()) for name in NODES]
+    with pytest.raises(CommandError, match="undrain that node"):
+        choose(corrected, *reports)
+    assert choose(undrain_node(corrected, "node3"), *reports) == "node3"
+
+
+@pytest.mark.parametrize(("application", "is_warned"), [(OLD, True), (NEW, False)])
+def test_start_warns_before_it_stops_a_service_that_has_come_up(corrected, application, is_warned):
+    serving = make_report("node1", has_role=True, application=application, serving_seconds=60)
+    serving = serving._replace(hold=serving.hold._replace(is_held=False))
+    survey = make_survey(corrected, serving, report("node2"))
+    assert any(describe_interruption_of_clients(survey)) == is_warned
