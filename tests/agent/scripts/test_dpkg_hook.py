@@ -1,6 +1,7 @@
 """Test for how long a stopped unit cannot start, with the real dpkg and its hook."""
 
 import os
+import shutil
 
 import pytest
 
@@ -21,10 +22,12 @@ def node(tmp_path):
     """Return a node on which an operator has stopped db.service."""
     with boot_disk_nodes(tmp_path) as (node, _):
         node.fake_program("systemctl", '[ "$1" != is-active ] || echo inactive')
+        for name in ("scripts/dpkg_hook.sh", "templates/dpkg.conf"):
+            shutil.copy(CHECKOUT_DIR / "agent" / name, tmp_path)  # A node hides /var and /srv.
         node.shell(f"""
             mkdir -p /run/systemd/system
-            cp {CHECKOUT_DIR}/agent/scripts/dpkg_hook.sh /etc/bootstrap/
-            cp {CHECKOUT_DIR}/agent/templates/dpkg.conf /etc/dpkg/dpkg.cfg.d/bootstrap
+            cp {tmp_path}/dpkg_hook.sh /etc/bootstrap/
+            cp {tmp_path}/dpkg.conf /etc/dpkg/dpkg.cfg.d/bootstrap
             printf '0 db.service' > /etc/bootstrap/stopped""")
         yield node
 
