@@ -6,7 +6,6 @@ from pathlib import Path
 
 import click
 
-from agent.disk.mounts import EMPTY_TMPFS_SOURCE
 from agent.disk.path_rules import MOUNT_POINT
 from deploy import CommandError
 from deploy.cli.cluster_selection import cluster_option
@@ -20,6 +19,7 @@ from deploy.operations.node_access import (
     select_nodes,
 )
 
+EMPTY_TMPFS_SOURCE = "cluster-cover"  # As in agent/disk/mounts.py, which Windows cannot import.
 PASSIVE_NOTICE = (
     "This node is passive, so the shared directories are empty here. For the data, use"
     " `active-passive shell active`."

@@ -7,12 +7,13 @@ import sys
 
 import pytest
 
+from agent.disk.mounts import EMPTY_TMPFS_SOURCE
 from tests.deploy.support import fake_nodes
 
 cluster = fake_nodes.cluster
 
 ROOT_MOUNT = "20 1 8:1 / / rw - ext4 /dev/sda1 rw\n"
-COVER = "80 20 0:41 / /var/lib/mysql ro shared:7 - tmpfs cluster-cover ro,size=4k,mode=0\n"
+COVER = f"80 20 0:41 / /var/lib/mysql ro shared:7 - tmpfs {EMPTY_TMPFS_SOURCE} ro,size=4k,mode=0\n"
 DISK = "90 20 8:16 / /srv/active rw shared:9 - ext4 /dev/sdb rw\n"
 FAKE_SSH = """
 echo login >> "$NODE_DIR/logins"
