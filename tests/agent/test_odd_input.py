@@ -14,7 +14,13 @@ from tests.agent.support import loader
 from tests.agent.support.busy_node import open_busy_node
 from tests.agent.support.world import EVENTS, INSTANCE, LOAD_BALANCER
 from tests.support.http_server import Page
-from tests.support.mutants import encode_document, mutate, mutate_document, seeded
+from tests.support.mutants import (
+    encode_document,
+    mutate,
+    mutate_document,
+    postpone_garbage_collection,  # noqa: F401 - a fixture
+    seeded,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.time_limit(300)]
 

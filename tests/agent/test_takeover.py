@@ -14,7 +14,11 @@ from tests.agent.support.notifications import run_periods
 from tests.agent.support.world import LOAD_BALANCER
 from tests.agent.test_application_update import NEW, OLD, STEP, adopt_application
 from tests.support.http_server import Page
-from tests.support.mutants import mutate, seeded
+from tests.support.mutants import (
+    mutate,
+    postpone_garbage_collection,  # noqa: F401 - a fixture
+    seeded,
+)
 
 UNIT = "shop.service"
 SS_OUTPUT = """\

@@ -27,7 +27,11 @@ from deploy.util.checkout import CHECKOUT_DIR
 from tests.deploy.support import fake_nodes
 from tests.deploy.support.fake_nodes import format_nodes_info
 from tests.support.http_server import Page
-from tests.support.mutants import mutate, seeded
+from tests.support.mutants import (
+    mutate,
+    postpone_garbage_collection,  # noqa: F401 - a fixture
+    seeded,
+)
 
 cluster = fake_nodes.cluster
 

@@ -1,8 +1,10 @@
 """Hypothesis strategies that damage a real sample of some input."""
 
 import copy
+import gc
 import json
 
+import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 
@@ -26,6 +28,14 @@ def seeded(examples):
         max_examples=examples,
         suppress_health_check=list(HealthCheck),
     )
+
+
+@pytest.fixture(autouse=True)
+def postpone_garbage_collection():
+    """Collect no garbage during a test, because a finalizer would fail near the recursion limit."""
+    gc.disable()
+    yield
+    gc.enable()
 
 
 def list_places(value, place=()):
