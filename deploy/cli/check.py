@@ -3,6 +3,7 @@
 import subprocess
 import tempfile
 import textwrap
+from collections.abc import Sequence
 from itertools import chain
 from pathlib import Path
 
@@ -24,15 +25,12 @@ from deploy.status.cluster_view import fetch_cluster_view
 from deploy.status.compat_0_15 import is_advice_on_stopped_units
 from deploy.status.fetch import load_cluster_endpoints
 from deploy.status.hints import format_name_list
-from deploy.status.service_stop import find_stop
+from deploy.status.node_view import NodeView
+from deploy.status.service_stop import RUN_START, RUN_STOP, find_stop, is_service_stopped
 
 NODE_CHECK_ARGV = ("python3", "/etc/bootstrap/loader.py", "check")
 CHECK_TIMEOUT_SECONDS = 1500  # One round of health checks may take up to 1200 seconds.
 EXIT_CHECK_FAILED = 2
-STOP_PROBLEM = (
-    "`stop` is in effect, so the service cannot start on every node. When the data is ready, run"
-    " `active-passive start`."
-)
 
 
 @click.command("check")
@@ -66,13 +64,14 @@ def check_command(selectors: tuple[str, ...], state_dir: Path) -> None:
             findings_by_node[name] = [CheckFinding(str(error), is_problem=True)]
             unreachable.add(name)
         has_failed = has_failed or not has_passed
-    stop = find_stop(fetch_cluster_view(load_cluster_endpoints(state_dir)).nodes)
+    nodes = fetch_cluster_view(load_cluster_endpoints(state_dir)).nodes
+    stop = find_stop(nodes)
     for name in filter(stop.affects, names):
         findings = findings_by_node[name]
         findings[:] = [each for each in findings if not is_advice_on_stopped_units(each.text)]
     print_findings(findings_by_node)
     if any(map(stop.affects, names)):
-        click.echo(STOP_PROBLEM, err=True)
+        click.echo(describe_stop_problem(nodes), err=True)
         has_failed = True
     try:
         active = find_active_node(state_dir, access)
@@ -90,6 +89,20 @@ def check_command(selectors: tuple[str, ...], state_dir: Path) -> None:
     if not has_failed and all(finding.is_note for finding in all_findings):
         click.echo(f"No problems were found on {format_name_list(list(findings_by_node))}.")
     click.get_current_context().exit(EXIT_CHECK_FAILED if has_failed else 0)
+
+
+def describe_stop_problem(nodes: Sequence[NodeView]) -> str:
+    """Return how much of a stop is still in effect, and which command comes next."""
+    if is_service_stopped(nodes):
+        return f"`stop` is in effect. When the data is ready, {RUN_START}."
+    if find_stop(nodes).node and not any(node.serving_seconds for node in nodes):
+        return (
+            "The service has not come up since `start`, and `active-passive status` shows why."
+            f" Before you touch the data again, {RUN_STOP}. When the cause is fixed, {RUN_START}."
+        )
+    return (
+        f"`stop` is not completely undone, so some nodes cannot take over. To end it, {RUN_START}."
+    )
 
 
 def print_findings(findings_by_node: dict[str, list[CheckFinding]]) -> None:

@@ -227,5 +227,8 @@ def describe_start_failure(
     yield format_command(session, f"logs {failure.node.name}")
     yield "The other nodes stay drained. Before you touch the data again, run:"
     yield format_command(session, "stop")
+    if version := survey.stop.version:
+        yield f"If version {version} is at fault, correct your files, and run:"
+        yield format_command(session, "publish --config cluster.toml")
     yield "When the cause is fixed, and also if the service comes up by itself, run:"
     yield format_command(session, "start")

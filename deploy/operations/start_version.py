@@ -249,8 +249,5 @@ def wait_for_trial(survey: NodeSurvey, name: str, version: str) -> StartFailure 
 
 
 def describe_failed_version(node: NodeView) -> str:
-    """Return why the published version has failed, as a node reports it, and how to replace it."""
-    return (
-        f"The rollout has stopped, because {node.rollout_message}. If the version is at fault,"
-        f" correct your files, and run {PUBLISH_COMMAND}."
-    )
+    """Return why the published version has failed, as a node reports it."""
+    return f"The rollout has stopped, because {node.rollout_message}."

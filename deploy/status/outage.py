@@ -18,8 +18,8 @@ from deploy.status.node_view import NodeView
 from deploy.status.problem import Priority, Problem
 from deploy.status.problems import find_problems
 from deploy.status.service_stop import (
-    FAILED_START_ADVICE,
     RUN_START,
+    advise_after_failed_start,
     describe_service_stop,
     find_stop,
     is_service_stopped,
@@ -84,8 +84,9 @@ def explain_outage(
     steps = [remedy, describe_end_of_turn(nodes), _suspect_damaged_data(nodes, causes)]
 
     others = [problem for problem in problems if problem not in causes]
-    if find_stop(nodes).node:
-        steps = [remedy, FAILED_START_ADVICE if _has_quorum(nodes) else ""]
+    stop = find_stop(nodes)
+    if stop.node:
+        steps = [remedy, advise_after_failed_start(stop) if _has_quorum(nodes) else ""]
         others = [problem for problem in others if RUN_START not in problem.remedy]
     elif _has_quorum(nodes) and (stopped := find_node_with_forgotten_stop(nodes)):
         # The screen may have no room for the other problems, so this one joins the remedy.

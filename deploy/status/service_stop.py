@@ -18,10 +18,6 @@ STOPPED_VERDICT = "Clients are NOT served, because the service is stopped for wo
 NO_FAILOVER_VERDICT = "No standby can take over, because `stop` is not completely undone."
 RUN_START = "run `active-passive start`"
 RUN_STOP = "run `active-passive stop`"
-FAILED_START_ADVICE = (
-    f"Before you touch the data again, {RUN_STOP} When the cause is fixed, and also if the service"
-    f" comes up by itself, {RUN_START}"
-)
 HOLD_WARNING_CODES = ("stopped_by_hand", "last_start_failed")
 """The warnings that a hold causes, or that `start` puts right."""
 JOB_WARNING_CODES = ("job_interrupted", "job_missed")
@@ -88,6 +84,17 @@ def describe_service_stop(nodes: Sequence[NodeView]) -> tuple[str, str]:
         loss = f"{format_name_list(lost_names)} are down or do not report, and one had the data."
     remedy = f"To give another node the data without starting the service, {RUN_STOP} {resume}"
     return f"{loss} {STOPPED_VERDICT}", remedy
+
+
+def advise_after_failed_start(stop: ServiceStop) -> str:
+    """Return what to do if the service does not run although `start` has lifted its hold."""
+    advice = (
+        f"Before you touch the data again, {RUN_STOP} When the cause is fixed, and also if the"
+        f" service comes up by itself, {RUN_START}"
+    )
+    if stop.version and not stop.canary:
+        return f"The service will start with version {stop.version}. {advice}"
+    return advice
 
 
 def _describe_mount(holder: NodeView) -> str:

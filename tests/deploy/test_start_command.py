@@ -89,11 +89,21 @@ def test_version_of_the_stop_starts_on_another_node_before_any_undrain(cluster, 
     assert cluster.read_release().drained == []
 
 
-def test_failed_trial_leaves_the_other_nodes_held(cluster, nodes, journal):
+FAILED_TRIAL = {"code": "application_failed", "version": NEW, "node": "node2"}
+
+
+@pytest.mark.parametrize(
+    "status",
+    [
+        {"application_due": "it failed", "codes": {"application_due": FAILED_TRIAL}},
+        {"failed_units": ["mariadb.service"], "failure_age_seconds": 0, "serving_seconds": 0},
+    ],
+    ids=["verdict", "failed unit"],
+)
+def test_failed_trial_leaves_the_other_nodes_held(cluster, nodes, journal, status):
     journal(MARIADB_FAILURE)
     nodes.edit(lambda release: publish(release, NEW))
-    failure = {"code": "application_failed", "version": NEW, "node": "node2"}
-    nodes.started_status = {"application_due": "it failed", "codes": {"application_due": failure}}
+    nodes.started_status = status
     assert_names(cluster.run_checked("start", code=1), "publish --config", "on node2", TYPO)
     assert nodes.held == {"node1", "node3"}
     assert cluster.read_release().drained == ["node1", "node3"]
@@ -119,6 +129,7 @@ def test_failed_start_shows_its_errors_and_a_later_one_the_backoff(cluster, node
     assert_names(output, "mariadb on node1", TYPO)
     assert output.index("active-passive stop") < output.index("active-passive start")
     assert not FORBIDDEN_ADVICE.search(output)
+    assert "publish" not in output
 
     nodes.started_status = {"resting_seconds": 3000}
     assert_names(cluster.run_checked("start"), "The backoff of node1")

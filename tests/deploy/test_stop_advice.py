@@ -161,8 +161,24 @@ def test_own_drain_is_advised_on_again_after_the_stop(cluster, phases):
     assert list_commands(cluster) == ["undrain node2"]
 
 
-@pytest.mark.parametrize("phase", ["held", "recovered", "one_node_held"])
-def test_check_fails_until_the_stop_is_undone(cluster, phases, phase, monkeypatch):
+def test_status_names_a_correction_that_was_published_after_a_failed_start(cluster):
+    phases = Phases(cluster, is_old=False)
+    phases.held()
+    fields = phases.list_fields(is_held=False, record=RECORD | {"version": "3-good"})
+    cluster.set_status("node1", "passive", **fail_units("db.service"), **fields)
+    assert_names(read_status(cluster), "3-good", "active-passive stop")
+
+
+@pytest.mark.parametrize(
+    ("phase", "commands"),
+    [
+        ("held", ["start"]),
+        ("start_failed", ["status", "stop", "start"]),
+        ("recovered", ["start"]),
+        ("one_node_held", ["start"]),
+    ],
+)
+def test_check_fails_until_the_stop_is_undone(cluster, phases, phase, commands, monkeypatch):
     def check_node(_access, name):
         if name == "node1" and phase == "held" and phases.is_old:
             return False, [CheckFinding(str(describe_manual_stop(UNITS)), is_problem=True)]
@@ -173,7 +189,7 @@ def test_check_fails_until_the_stop_is_undone(cluster, phases, phase, monkeypatc
     getattr(phases, phase)()
     result = cluster.run(check_command)
     assert result.exit_code == 2
-    assert_names(result.output, "`active-passive start`")
+    assert re.findall(r"`active-passive (\w+)`", result.output.splitlines()[0]) == commands
     assert not FORBIDDEN_ADVICE.search(result.output)
 
 
