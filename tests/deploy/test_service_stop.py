@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from agent.config.service_stop import ServiceStop
+from agent.disk.mounts import EMPTY_TMPFS_SOURCE
 from deploy import CommandError
 from deploy.cli.service import start_command
 from deploy.node_programs import hold_program
@@ -330,6 +331,26 @@ def test_process_of_the_service_does_not_keep_the_data_mounted(tmp_path, idle_sh
     cgroups = Path(f"/proc/{idle_shell.pid}/cgroup").read_text()
     hold_program.write_durably("run/bootstrap/groups", cgroups.rpartition(":")[2])
     assert list(hold_program.describe_users([str(tmp_path / "data")])) == []
+
+
+@pytest.mark.parametrize(("source", "count"), [(EMPTY_TMPFS_SOURCE, 0), ("tmpfs", 1)])
+@pytest.mark.usefixtures("idle_shell")
+def test_process_in_the_empty_cover_keeps_nothing_mounted(tmp_path, source, count):
+    device = tmp_path.stat().st_dev
+    mount = f"80 20 {os.major(device)}:{os.minor(device)} / /data ro - tmpfs {source} ro\n"
+    hold_program.write_durably("proc/self/mountinfo", mount)
+    assert len(list(hold_program.describe_users([str(tmp_path / "data")]))) == count
+
+
+@pytest.mark.parametrize(("state", "is_obstacle"), [("active", True), ("inactive", False)])
+@pytest.mark.usefixtures("idle_shell")
+def test_process_in_a_mount_point_counts_only_while_that_is_mounted(
+    tmp_path, monkeypatch, state, is_obstacle
+):
+    units = {"data.mount": {"Where": str(tmp_path / "data"), "ActiveState": state}}
+    monkeypatch.setattr(hold_program, "show_units", lambda _: units)
+    monkeypatch.setattr(hold_program, "BUSY_SECONDS", 0)
+    assert bool(hold_program.find_data_user()) == is_obstacle
 
 
 def test_process_that_ends_during_the_scan_is_skipped(tmp_path, idle_shell):
