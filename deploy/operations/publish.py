@@ -57,7 +57,7 @@ from deploy.release.edit import (
 from deploy.release.key_evidence import contradicts_key
 from deploy.release.publish import fetch_and_cache_release
 from deploy.release.published_secrets import compare_applications, review_secrets
-from deploy.release.service_stop import get_service_stop, record_version_in_stop
+from deploy.release.service_stop import get_service_stop, identify_version, record_version_in_stop
 from deploy.release.signing import RECOVER_HINT, format_allowed_signers, read_public_key
 from deploy.state_dir import StateDir, get_state_dir
 from deploy.status.cluster_view import (
@@ -247,7 +247,8 @@ def publish_to_cluster(
     record_published_nodes(state, nodes_info)
     # Without a stop, the nodes go on by themselves even if this computer cannot watch them.
     stop = get_service_stop(release)
-    awaits_start = bool(files and stop and stop.version)
+    is_new_version = previous and identify_version(previous.release) != identify_version(release)
+    awaits_start = bool(is_new_version and stop and stop.version)
     wait_and_report(session, publication, request, unreachable_exit_code=int(awaits_start))
 
 
@@ -310,7 +311,8 @@ def prepare_config_change(
             # A new publication number makes the nodes retry a version that has failed.
             application = application._replace(publication=application.publication + 1)
         changed = release._replace(application=application)
-        release = record_version_in_stop(release, changed, is_requested=True)
+        is_everywhere = all(node.application == application.version for node in view.nodes)
+        release = record_version_in_stop(release, changed, is_requested=not is_everywhere)
 
     if deferred:
         return PreparedChange(release, files, AGENT_FIRST_REQUEST, has_unapplied_input=True)

@@ -187,9 +187,9 @@ class RolloutMonitor:
 
 
 def build_rollout_request(session: ClusterSession, release: Release) -> ChangeRequest:
-    """Return a request that waits for a rollout, unless a stop keeps that from beginning."""
+    """Return a request that waits for a rollout, unless that is left to `start`."""
     stop = get_service_stop(release)
-    if not (stop and stop.node):
+    if not (stop and stop.version):
         return RolloutMonitor(session).build_request()
 
     def has_version_served(view: ClusterView, release: Release) -> bool:

@@ -78,12 +78,14 @@ def record_version_in_stop(
     """Return the release with its version noted for `start`, if that is published during a stop.
 
     With `is_requested`, the operator has asked for this version, so it is noted even if it was
-    already published before the stop.
+    already published before the stop. A version that the operator has installed is not noted,
+    because every node has it.
     """
     stop = get_service_stop(release)
     if not (stop and stop.node):
         return release
-    version = release.application.version if release.application else ""
+    application = release.application
+    version = application.version if application and not application.is_preinstalled else ""
     is_missing = is_requested and stop.version != version
     if identify_version(release) == identify_version(previous) and not is_missing:
         return release

@@ -77,23 +77,66 @@ def test_start_moves_nothing_if_a_colleague_has_published_meanwhile(corrected):
         move_data_to_canary(publish(corrected, "3 cccccccc"), "node2", NEW)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("is_repeated", [False, True], ids=["new", "published before"])
-def test_publish_names_the_stop_and_does_not_wait_for_a_rollout(cluster, tmp_path, is_repeated):
-    session = ClusterSession("", False, cluster.state)
-    publish_change(session, lambda release: stop_on(release, "node1"))
+@pytest.fixture
+def config(cluster, tmp_path):
+    """Return the settings file of a new version, for a stopped cluster whose nodes have `OLD`."""
+    renew_stop(cluster)
     cluster.extra_status = lambda _: {"application": OLD, "version": "0.15.0"}
     (tmp_path / "setup.sh").write_text("#!/bin/sh\n")
-    config = tmp_path / "cluster.toml"
-    config.write_text('setup = ["setup.sh"]\n')
+    (tmp_path / "cluster.toml").write_text('setup = ["setup.sh"]\n')
+    return str(tmp_path / "cluster.toml")
+
+
+def renew_stop(cluster):
+    session = ClusterSession("", False, cluster.state)
+    publish_change(session, lambda release: stop_on(end_stop(release, NODES), "node1"))
+
+
+def let_nodes_have_the_published_version(cluster):
+    def build_status(_name):
+        application = cluster.read_release().application
+        return {"application": application.version if application else OLD, "version": "0.15.0"}
+
+    cluster.extra_status = build_status
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_repeated", [False, True], ids=["new", "published before"])
+def test_publish_names_the_stop_and_does_not_wait_for_a_rollout(cluster, config, is_repeated):
     if is_repeated:
-        cluster.run("publish", "--config", str(config))
-        publish_change(session, lambda release: stop_on(end_stop(release, NODES), "node1"))
-    result = cluster.run("publish", "--config", str(config))
+        cluster.run("publish", "--config", config)
+        renew_stop(cluster)
+    result = cluster.run("publish", "--config", config)
     assert result.exit_code == 1, result.output
     assert_names(result.output, "`stop`", "`active-passive start`")
     release = cluster.read_release()
     assert get_service_stop(release).version == release.application.version
+
+
+@pytest.mark.slow
+def test_version_that_the_operator_has_installed_is_not_left_to_start(cluster, config):
+    let_nodes_have_the_published_version(cluster)
+    cluster.run_checked("publish", "--config", config, "--installed")
+    assert get_service_stop(cluster.read_release()).version == ""
+
+
+@pytest.mark.slow
+def test_unchanged_files_that_all_nodes_have_change_nothing(cluster, config):
+    let_nodes_have_the_published_version(cluster)
+    cluster.run("publish", "--config", config)
+    renew_stop(cluster)
+    before = cluster.read_release()
+    cluster.run_checked("publish", "--config", config)
+    assert cluster.read_release() == before
+
+
+@pytest.mark.slow
+def test_only_a_new_version_fails_a_publish_that_reaches_no_node(cluster, config):
+    for site in cluster.sites.nodes.values():
+        site.pages.clear()
+    cluster.sites.balancer.pages.clear()
+    cluster.run_checked("publish", "--config", config, code=1)
+    cluster.run_checked("publish", "--config", config)
 
 
 # ---- The choice of a node
