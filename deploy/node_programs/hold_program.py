@@ -33,8 +33,6 @@ MASK_DIR = "etc/systemd/system.control"  # A mask here also hides a file in /etc
 MASK_LIST_FILE = "etc/bootstrap/masked_by_stop"
 DISK_UNIT = "active-disk.service"
 DISK_MOUNT_POINT = "/srv/active"
-COVER_PATTERN = re.compile(r"^\d+ \d+ (\d+):(\d+) .* - tmpfs cluster-cover ", re.MULTILINE)
-"""Matches the device of the empty tmpfs that a passive node has on a shared directory."""
 UNIT_DIR = "etc/systemd/system"
 TRIGGER_SUFFIXES = (".timer", ".path")
 UNIT_PROPERTIES = (
@@ -271,16 +269,9 @@ def list_cgroups_that_demotion_ends() -> list[str]:
     return [f"/{name}" for name in names] + read_file("run/bootstrap/groups").split()
 
 
-def list_cover_devices() -> set[int]:
-    """Return the devices of the empty covers, over which a promotion mounts the shared data."""
-    numbers = COVER_PATTERN.findall(read_file("proc/self/mountinfo"))
-    return {os.makedev(int(major), int(minor)) for major, minor in numbers}
-
-
 def describe_users(directories: list[str]) -> Iterator[str]:
     """Yield a clause for each process outside the service that keeps a directory mounted."""
     exempt_cgroups = list_cgroups_that_demotion_ends()
-    cover_devices = list_cover_devices()
     for pattern in ("fd/*", "cwd", "root", "exe", "map_files/*"):
         for link, directory in find_open_files(pattern, directories):
             process = Path(*link.parts[:3])
@@ -289,8 +280,8 @@ def describe_users(directories: list[str]) -> Iterator[str]:
                 cgroup = (process / "cgroup").read_text(encoding="utf-8", errors="replace")
                 if any(exempt in cgroup for exempt in exempt_cgroups):
                     continue
-                if cover_devices and link.stat().st_dev in cover_devices:
-                    continue  # The process entered the directory while the node was passive.
+                if link.stat().st_dev != Path(directory).stat().st_dev:
+                    continue  # The process entered the directory before the data was mounted there.
                 # The links of a process in a container show that container's paths.
                 if pattern == "root" or parent.samefile(f"{process}/root{parent}"):
                     is_writing = pattern == "fd/*" and link.lstat().st_mode & 0o200

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from agent.config.service_stop import ServiceStop
-from agent.disk.mounts import EMPTY_TMPFS_SOURCE
 from deploy import CommandError
 from deploy.cli.service import start_command
 from deploy.node_programs import hold_program
@@ -333,13 +332,13 @@ def test_process_of_the_service_does_not_keep_the_data_mounted(tmp_path, idle_sh
     assert list(hold_program.describe_users([str(tmp_path / "data")])) == []
 
 
-@pytest.mark.parametrize(("source", "count"), [(EMPTY_TMPFS_SOURCE, 0), ("tmpfs", 1)])
-@pytest.mark.usefixtures("idle_shell")
-def test_process_in_the_empty_cover_keeps_nothing_mounted(tmp_path, source, count):
-    device = tmp_path.stat().st_dev
-    mount = f"80 20 {os.major(device)}:{os.minor(device)} / /data ro - tmpfs {source} ro\n"
-    hold_program.write_durably("proc/self/mountinfo", mount)
-    assert len(list(hold_program.describe_users([str(tmp_path / "data")]))) == count
+@pytest.mark.parametrize(("directory", "is_user"), [("/dev/pts", True), ("/dev", False)])
+def test_only_a_process_on_the_file_system_of_the_data_keeps_it_mounted(directory, is_user):
+    """/dev/pts stands for a passive node's local copy, which has the path but another device."""
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen(["cat"], cwd="/dev/pts", **pipes) as process:
+        users = list(hold_program.describe_users([directory]))
+    assert any(user.startswith(f"process {process.pid} ") for user in users) == is_user
 
 
 @pytest.mark.parametrize(("state", "is_obstacle"), [("active", True), ("inactive", False)])
