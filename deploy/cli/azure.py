@@ -1,4 +1,4 @@
-"""Define the `azure` command group. `deploy.operations.azure` implements its commands."""
+"""Define the `azure` command group. `deploy.operations.azure.workflows` implements its commands."""
 
 import json
 from pathlib import Path
@@ -11,7 +11,7 @@ from deploy.azure.az_cli import get_default_subscription
 from deploy.cli.options import PATH_TYPE, CommandT, all_setting_options
 from deploy.cluster.settings import Settings, load_settings
 from deploy.display.console import create_plain_console
-from deploy.operations.azure_import import import_azure_operations
+from deploy.operations.azure.lazy_import import import_azure_operations
 from deploy.state_dir import get_state_dir
 
 EXIT_CHANGES_PENDING = 3

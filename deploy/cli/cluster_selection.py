@@ -19,7 +19,7 @@ from deploy.cli.options import CommandFunction, key_option, parse_path
 from deploy.cluster.settings import CLUSTER_NAME_PATTERN, SETTINGS_FILE, Settings, read_cluster_toml
 from deploy.lab import LAB_CLUSTER_NAME as LAB_NAME
 from deploy.lab import LAB_STATE_DIR as LAB_STATE
-from deploy.operations.apply_release import ClusterSession
+from deploy.operations.change.apply_release import ClusterSession
 from deploy.release.publish import load_cached_release
 from deploy.release.signing import RECOVER_HINT
 from deploy.state_dir import StateDir, get_state_dir

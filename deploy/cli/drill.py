@@ -7,9 +7,9 @@ import click
 
 from deploy.cli.cluster_selection import release_options
 from deploy.cli.options import PATH_TYPE
-from deploy.operations.apply_release import ClusterSession, require_root_for_lab
-from deploy.operations.drill import run_drill
-from deploy.operations.drill_report import (
+from deploy.operations.change.apply_release import ClusterSession, require_root_for_lab
+from deploy.operations.drill.failover import run_drill
+from deploy.operations.drill.report import (
     format_report_lines,
     render_report_html,
 )

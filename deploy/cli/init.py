@@ -4,8 +4,8 @@ from pathlib import Path
 
 import click
 
-from deploy.operations.git_files import GITIGNORE_NAME
-from deploy.operations.init import build_example_files, create_new_files, list_examples
+from deploy.operations.project.git_files import GITIGNORE_NAME
+from deploy.operations.project.init import build_example_files, create_new_files, list_examples
 from deploy.util.environment import can_run_lab, get_program_command
 
 

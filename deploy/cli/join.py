@@ -5,7 +5,7 @@ from pathlib import Path
 import click
 
 from deploy.cli.options import PATH_TYPE, key_option
-from deploy.operations.join import prepare_join
+from deploy.operations.publish.join import prepare_join
 
 
 @click.command("join")

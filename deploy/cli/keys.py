@@ -10,13 +10,13 @@ from agent.config.release import Release
 from deploy import CommandError
 from deploy.cli.cluster_selection import release_options
 from deploy.cli.options import PATH_TYPE, parse_path
-from deploy.operations.apply_release import (
+from deploy.operations.change.apply_release import (
     EXIT_NOT_APPLIED,
     ChangeRequest,
     ClusterSession,
     execute_request,
 )
-from deploy.operations.replace_key import replace_cluster_key
+from deploy.operations.keys.replace_key import replace_cluster_key
 from deploy.release.edit import (
     add_signer,
     find_signer,

@@ -31,7 +31,8 @@ from deploy.lab.state import (
     require_lab,
 )
 from deploy.lab.variants import qemu
-from deploy.operations.lab import (
+from deploy.operations.lab.data_advice import fetch_local_data_advice
+from deploy.operations.lab.life_cycle import (
     MAX_WAIT_SECONDS,
     bring_up_lab,
     console,
@@ -42,7 +43,6 @@ from deploy.operations.lab import (
     tear_down_lab,
     wait_for_application,
 )
-from deploy.operations.lab_advice import fetch_local_data_advice
 from deploy.status.lab_memory import explain_failed_lab_start
 from deploy.util.environment import get_program_command
 

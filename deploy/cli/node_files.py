@@ -17,7 +17,7 @@ from deploy.cli.options import PATH_TYPE, key_option, setting_options
 from deploy.cloud_init import embeds_setup_files, find_public_setup_files, render_user_data
 from deploy.cluster.plan import build_plan
 from deploy.cluster.settings import LOADER_CONF_SETTINGS, Settings, load_settings
-from deploy.operations.new_node import open_cluster_for_node
+from deploy.operations.publish.user_data import open_cluster_for_node
 from deploy.release.application import build_application_files
 from deploy.release.edit import (
     RELEASE_CLUSTER_SETTINGS,

@@ -4,8 +4,8 @@ import click
 
 from deploy import CommandError
 from deploy.cli.cluster_selection import release_options
-from deploy.operations.apply_release import ClusterSession
-from deploy.operations.patch import preview_patching, start_patching, stop_patching
+from deploy.operations.change.apply_release import ClusterSession
+from deploy.operations.change.patch import preview_patching, start_patching, stop_patching
 
 
 @click.command("patch")

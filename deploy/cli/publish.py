@@ -12,9 +12,9 @@ from deploy.cli.cluster_selection import (
 )
 from deploy.cli.options import PATH_TYPE, key_option
 from deploy.cluster.settings import SETTINGS_FILE
-from deploy.operations.apply_release import ClusterSession, OperatorSession
-from deploy.operations.publish import publish_to_cluster
-from deploy.operations.publish_directory import publish_to_directory
+from deploy.operations.change.apply_release import ClusterSession, OperatorSession
+from deploy.operations.publish.to_cluster import publish_to_cluster
+from deploy.operations.publish.to_directory import publish_to_directory
 from deploy.release.publish import DirectorySite
 
 

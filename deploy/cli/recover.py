@@ -12,10 +12,10 @@ from deploy.cli.options import PATH_TYPE, key_option
 from deploy.cluster.plan import build_endpoints
 from deploy.cluster.ports import parse_forwarded_ports
 from deploy.cluster.settings import load_settings
-from deploy.operations.apply_release import ClusterSession, OperatorSession
-from deploy.operations.azure_import import import_azure_operations
-from deploy.operations.join import parse_balancer_address
-from deploy.operations.recover import (
+from deploy.operations.azure.lazy_import import import_azure_operations
+from deploy.operations.change.apply_release import ClusterSession, OperatorSession
+from deploy.operations.change.signing_key import resolve_signing_key
+from deploy.operations.keys.recover import (
     RunningCluster,
     inspect_running_cluster,
     install_signing_key,
@@ -24,7 +24,7 @@ from deploy.operations.recover import (
     validate_state_dir_is_free,
     write_state_dir,
 )
-from deploy.operations.signing_key import resolve_signing_key
+from deploy.operations.publish.join import parse_balancer_address
 from deploy.release.edit import validate_may_sign
 from deploy.state_dir import get_state_dir
 from deploy.util.programs import require_program

@@ -19,19 +19,19 @@ from deploy.cli.cluster_selection import (
 )
 from deploy.cli.status import create_screen, print_status
 from deploy.display.error_lines import MAX_ERROR_ROWS, render_error_lines
-from deploy.operations.apply_release import ClusterSession, build_json_result
-from deploy.operations.failure_lines import fetch_error_lines
-from deploy.operations.node_reports import NodeSurvey, survey_nodes
-from deploy.operations.resume_node import StartFailure
-from deploy.operations.start_service import (
+from deploy.operations.change.apply_release import ClusterSession, build_json_result
+from deploy.operations.nodes.failure_lines import fetch_error_lines
+from deploy.operations.stop_start.hold_reports import NodeSurvey, survey_nodes
+from deploy.operations.stop_start.resume_node import StartFailure
+from deploy.operations.stop_start.start_service import (
     StartResult,
     describe_remains,
     find_version_choice_of_start,
     is_stop_in_effect,
     start_service,
 )
-from deploy.operations.start_version import describe_interruption_of_clients
-from deploy.operations.stop_service import (
+from deploy.operations.stop_start.start_version import describe_interruption_of_clients
+from deploy.operations.stop_start.stop_service import (
     StopResult,
     describe_interrupted_work,
     describe_plan,

@@ -11,13 +11,13 @@ from deploy import CommandError
 from deploy.cli.cluster_selection import cluster_option
 from deploy.cli.options import DURATION_TYPE
 from deploy.lab.state import require_root_and_tools
-from deploy.operations.logs import print_logs
-from deploy.operations.node_access import (
+from deploy.operations.nodes.access import (
     EXIT_SSH_FAILED,
     NodeAccessError,
     open_node_access,
     select_nodes,
 )
+from deploy.operations.nodes.journals import print_logs
 
 EMPTY_TMPFS_SOURCE = "cluster-cover"  # As in agent/disk/mounts.py, which Windows cannot import.
 PASSIVE_NOTICE = (

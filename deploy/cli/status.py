@@ -22,8 +22,8 @@ from deploy.display.history import render_history_table, save_history_plot
 from deploy.display.status import Screen, print_status_changes, show_live_status
 from deploy.lab import LAB_STATE_DIR
 from deploy.lab.process import is_running
-from deploy.operations.failure_lines import fetch_error_lines
-from deploy.operations.node_access import open_node_access
+from deploy.operations.nodes.access import open_node_access
+from deploy.operations.nodes.failure_lines import fetch_error_lines
 from deploy.status.cluster_view import ClusterView, Verdict, fetch_cluster_view, poll_cluster_views
 from deploy.status.failing_nodes import find_failing_nodes
 from deploy.status.fetch import load_cluster_endpoints

@@ -6,7 +6,7 @@ import requests
 
 from deploy.azure.client import NEW_GROUP_SECONDS
 from deploy.azure.reconcile import ROLE_WAIT, SETUP_STEP, Action
-from deploy.operations.azure import delete_temporary_cluster
+from deploy.operations.azure.workflows import delete_temporary_cluster
 from deploy.prove.report import CheckSkippedError, Finding, NotMeasuredError
 from deploy.prove.temporary_cluster import TemporaryCluster
 from deploy.release.publish import CACHED_RELEASE_FILE

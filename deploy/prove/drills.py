@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 from agent.config.timing import Timing, compute_max_failover_seconds, derive_timing
 from deploy.cluster.settings import Settings
-from deploy.operations.apply_release import ClusterSession
-from deploy.operations.drill import run_drill
-from deploy.operations.drill_report import DrillMove, DrillReport, list_anomalies
+from deploy.operations.change.apply_release import ClusterSession
+from deploy.operations.drill.failover import run_drill
+from deploy.operations.drill.report import DrillMove, DrillReport, list_anomalies
 from deploy.prove.client import fetch_responding_node, poll_in_background
 from deploy.prove.node_checks import BALANCER_LAG_LIMIT_SECONDS
 from deploy.prove.report import Finding

@@ -10,7 +10,7 @@ from contextlib import ExitStack, suppress
 from agent.util.clocks import format_utc
 from deploy.azure.resources import ADMIN_USERNAME
 from deploy.cluster.nodes_info import read_nodes_info
-from deploy.operations.node_access import NodeAccess
+from deploy.operations.nodes.access import NodeAccess
 from deploy.prove.temporary_cluster import TemporaryCluster
 
 LOGS_TIMEOUT_SECONDS = 60

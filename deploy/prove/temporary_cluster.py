@@ -21,7 +21,7 @@ from deploy.cluster.plan import merge_address_ranges
 from deploy.cluster.ports import HTTP_PORT
 from deploy.cluster.service import ConfigText, Service, parse_service
 from deploy.cluster.settings import INTERNET, PUBLIC_IP_LOOKUP_URL, SETTINGS_FILE, Settings
-from deploy.operations import azure
+from deploy.operations.azure import workflows as azure
 from deploy.prove import node_probe
 from deploy.release.signing import (
     GENERATED_KEY_NAME,

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.skipif(not shutil.which("jq"), reason="needs jq")
 RECORD_STOP = """
 import pathlib, sys
 from agent.config.service_stop import ServiceStop
-from deploy.operations.apply_release import ClusterSession, publish_change
+from deploy.operations.change.apply_release import ClusterSession, publish_change
 from deploy.release.service_stop import begin_stop
 session = ClusterSession("", False, pathlib.Path(sys.argv[1]))
 publish_change(session, lambda release: begin_stop(release, ServiceStop(node="node1")))

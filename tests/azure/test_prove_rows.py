@@ -17,8 +17,10 @@ from unittest.mock import patch
 import pytest
 
 from deploy.azure.reconcile import ROLE_WAIT
-from deploy.operations import apply_release, availability_sampler, drill
-from deploy.operations.lab import handle_termination_signals
+from deploy.operations.change import apply_release
+from deploy.operations.drill import availability_sampler
+from deploy.operations.drill import failover as drill
+from deploy.operations.lab.life_cycle import handle_termination_signals
 from deploy.prove import arm_checks, failover_checks, node_checks
 from deploy.prove.checks import CLUSTER_CHECKS, CREATION_CHECK, DELETION_CHECK
 from deploy.prove.client import NO_RESPONDER

@@ -146,7 +146,7 @@ FILES_WITH_PROBE_PATH = (
     "agent/templates/index.html",
     "agent/features/apache_check.py",
     "deploy/status/cluster_view.py",
-    "deploy/operations/availability_sampler.py",
+    "deploy/operations/drill/availability_sampler.py",
 )
 
 

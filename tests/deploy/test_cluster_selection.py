@@ -17,7 +17,7 @@ from deploy.cli.cluster_selection import (
     select_cluster_for_publish,
     select_cluster_for_read,
 )
-from deploy.operations.signing_key import resolve_signing_key
+from deploy.operations.change.signing_key import resolve_signing_key
 from deploy.root_command import root_command
 from deploy.state_dir import get_state_dir
 from tests.support.messages import assert_names, raises_naming
@@ -153,7 +153,7 @@ def test_status_beside_settings_file_says_that_no_lab_is_running(create_scenario
 def test_unknown_cluster_name_lists_known_clusters(create_scenario, monkeypatch, verb):
     create_scenario(Scenario((SHOP,), "up"))
     # Azure's packages must not be needed.
-    monkeypatch.setitem(sys.modules, "deploy.operations.azure", None)
+    monkeypatch.setitem(sys.modules, "deploy.operations.azure.workflows", None)
     result = CliRunner().invoke(root_command, [verb, "--cluster", "shpo"])
     assert_names(result.exception, "'shpo'", "--cluster lab", "--cluster shop")
 

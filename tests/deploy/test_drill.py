@@ -12,17 +12,18 @@ import pytest
 
 from deploy import CommandError
 from deploy.cluster.settings import Settings
-from deploy.operations import availability_sampler, drill
-from deploy.operations.apply_release import ClusterSession
-from deploy.operations.availability_sampler import (
+from deploy.operations.change.apply_release import ClusterSession
+from deploy.operations.drill import availability_sampler
+from deploy.operations.drill import failover as drill
+from deploy.operations.drill.availability_sampler import (
     Sample,
     count_dual_active_responses,
     find_gaps,
     find_longest_outage,
     list_active_nodes,
 )
-from deploy.operations.drill import Drill, choose_drill_target
-from deploy.operations.drill_report import DrillMove, DrillReport, render_report_html
+from deploy.operations.drill.failover import Drill, choose_drill_target
+from deploy.operations.drill.report import DrillMove, DrillReport, render_report_html
 from deploy.release.edit import build_first_release
 from deploy.release.signing import format_allowed_signers
 from deploy.status.cluster_view import ClusterView

@@ -16,7 +16,7 @@ import pytest
 from agent.disk.directories_conf import DIRECTORIES_CONF_PATH, DirectoriesConf
 from agent.disk.directories_conf_writer import PROGRAM_COPY_PATH, render_directories_conf
 from deploy.cluster.settings import Settings
-from deploy.operations.join import render_join_script
+from deploy.operations.publish.join import render_join_script
 from deploy.release.edit import build_first_release
 from deploy.release.publish import DirectorySite, publish_release
 from deploy.release.signing import format_allowed_signers, read_public_key

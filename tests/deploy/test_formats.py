@@ -17,9 +17,9 @@ from deploy.cluster.plan import FirewallRule, Node, Plan, Probe
 from deploy.cluster.ports import Port
 from deploy.cluster.settings import Settings
 from deploy.lab import state as lab_state
-from deploy.operations import drill_report
-from deploy.operations.apply_release import build_json_result
-from deploy.operations.availability_sampler import AvailabilityGap
+from deploy.operations.change.apply_release import build_json_result
+from deploy.operations.drill import report as drill_report
+from deploy.operations.drill.availability_sampler import AvailabilityGap
 from deploy.prove.report import CheckResult
 from deploy.release.edit import build_first_release
 from deploy.release.publish import Publication, SignedRelease

@@ -18,6 +18,16 @@ from tests.deploy.support.imports import (
     parse_file,
 )
 
+TASK_FOLDERS = (
+    "deploy.operations.check",
+    "deploy.operations.drill",
+    "deploy.operations.keys",
+    "deploy.operations.project",
+    "deploy.operations.publish",
+    "deploy.operations.stop_start",
+)
+"""The folders of `deploy/operations/` that must not import each other."""
+
 LAYERS = {
     "agent utilities": ("agent", "agent.util"),
     "agent configuration": ("agent.config",),
@@ -39,7 +49,11 @@ LAYERS = {
     "cluster status": ("deploy.status",),
     "back ends": ("deploy.azure", "deploy.lab", "deploy.lab.variants"),
     "display": ("deploy.display",),
-    "workflows": ("deploy.operations",),
+    "workflows: Azure": ("deploy.operations", "deploy.operations.azure"),
+    "workflows: access to the nodes": ("deploy.operations.nodes",),
+    "workflows: any change": ("deploy.operations.change",),
+    "workflows: the lab": ("deploy.operations.lab",),
+    "workflows: one task each": TASK_FOLDERS,
     "commands": ("deploy.cli",),
     "acceptance test": ("deploy.prove",),
     "command entry points": ("deploy.root_command", "deploy.__main__", "deploy.command"),
@@ -104,7 +118,7 @@ def test_dependency_scan_finds_local_and_dynamic_imports():
 import deploy.util.files
 def later():
     from deploy.lab import cloud_services
-    return importlib.import_module("deploy.operations.azure")
+    return importlib.import_module("deploy.operations.azure.workflows")
 """
     assert find_dependencies("deploy.root_command", find_imports(ast.parse(code))) == {
         "deploy",
@@ -114,6 +128,7 @@ def later():
         "deploy.lab.cloud_services",
         "deploy.operations",
         "deploy.operations.azure",
+        "deploy.operations.azure.workflows",
     }
 
 
@@ -125,6 +140,16 @@ def test_module_respects_import_layers(name):
     if find_layer(name) < [*LAYERS].index(FIRST_UI_LAYER):
         roots = {imported.partition(".")[0] for imported in read_imports(name)}
         assert roots.isdisjoint({"click", "rich"})
+
+
+@pytest.mark.parametrize("name", [name for name in MODULES if name.startswith(TASK_FOLDERS)])
+def test_task_imports_no_other_task(name):
+    tasks = find_dependencies(name, read_imports(name)).intersection(TASK_FOLDERS)
+    assert [task for task in tasks if not name.startswith(task)] == []
+
+
+def test_each_workflow_is_in_a_folder():
+    assert [path.name for path in CHECKOUT.glob("deploy/operations/*.py")] == ["__init__.py"]
 
 
 @pytest.mark.parametrize("name", [name for name in MODULES if name.startswith("agent.rules.")])

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from deploy import CommandError
 from deploy.cluster.settings import tomllib
-from deploy.operations.init import EXAMPLES_DIR, NewFile, create_new_files, list_examples
+from deploy.operations.project.init import EXAMPLES_DIR, NewFile, create_new_files, list_examples
 from deploy.root_command import root_command
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.support.messages import raises_naming

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from deploy.operations import apply_release
+from deploy.operations.change import apply_release
 from tests.deploy.support import fake_cluster
 from tests.support.messages import assert_names, names
 

@@ -12,9 +12,9 @@ from agent.util.disk_usage import list_shared_disk_warnings
 from agent.util.json_codec import to_json
 from deploy import CommandError
 from deploy.lab import LAB_STATE_DIR
-from deploy.operations import lab_room
-from deploy.operations.lab_rollout import describe_rollout_failure, follow_rollout
-from deploy.operations.rollout_progress import RolloutMonitor
+from deploy.operations.change.rollout_progress import RolloutMonitor
+from deploy.operations.lab import memory_limit
+from deploy.operations.lab.rollout import describe_rollout_failure, follow_rollout
 from deploy.status.lab_memory import (
     MEMORY_MESSAGE,
     explain_failed_lab_start,
@@ -145,10 +145,12 @@ def test_large_build_is_refused_before_it_fills_a_new_lab(
     set_free_space, monkeypatch, size_mib, free_mib, fits
 ):
     """Each of the three nodes needs three copies, and so does the command."""
-    monkeypatch.setattr(lab_room, "load_cached_release", lambda _: None)  # A lab may be running.
+    monkeypatch.setattr(
+        memory_limit, "load_cached_release", lambda _: None
+    )  # A lab may be running.
     set_free_space(free_mib)
     with nullcontext() if fits else raises_naming(CommandError, MEMORY_MESSAGE, "240 MB"):
-        lab_room.validate_lab_has_room({"app.jar": bytes(size_mib * MIB)}, 3, saved_copies=3)
+        memory_limit.validate_lab_has_room({"app.jar": bytes(size_mib * MIB)}, 3, saved_copies=3)
 
 
 def test_failed_service_in_a_small_lab_with_room_keeps_its_remedy(cluster, set_free_space):

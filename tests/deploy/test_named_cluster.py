@@ -12,7 +12,7 @@ import pytest
 
 from deploy import CommandError
 from deploy.lab import BOOTSTRAP_URL
-from deploy.operations.apply_release import ClusterSession, publish_change
+from deploy.operations.change.apply_release import ClusterSession, publish_change
 from deploy.release.edit import deserialize_release, drain_node, rotate_cluster_key
 from deploy.release.publish import DirectorySite, load_cached_release
 from deploy.release.signing import read_public_key

@@ -13,9 +13,9 @@ from agent.util.paths import Paths
 from deploy import CommandError
 from deploy.cluster.settings import Settings
 from deploy.node_programs import node_program
-from deploy.operations.logs import format_entry, parse_entry
-from deploy.operations.node_access import NodeAccess
-from deploy.operations.replace_key import NodeMilestone, require_working_quorum
+from deploy.operations.keys.replace_key import NodeMilestone, require_working_quorum
+from deploy.operations.nodes.access import NodeAccess
+from deploy.operations.nodes.journals import format_entry, parse_entry
 from deploy.release.application_files import build_application, renew_salt
 from deploy.release.edit import build_next_release, rotate_cluster_key
 from deploy.release.signing import compute_key_fingerprint, write_key_file

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from deploy.operations.availability_sampler import BALANCER_TARGET, AvailabilitySampler
+from deploy.operations.drill.availability_sampler import BALANCER_TARGET, AvailabilitySampler
 from deploy.status import port_probe
 from deploy.status.cluster_view import fetch_cluster_view, poll_cluster_views
 from deploy.status.fetch import FetchResult, load_cluster_endpoints

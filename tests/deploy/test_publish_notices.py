@@ -7,7 +7,7 @@ import pytest
 
 from deploy import CommandError
 from deploy.lab.state import Lab, build_lab_plan
-from deploy.operations import publish
+from deploy.operations.publish import to_cluster as publish
 from deploy.release import edit
 from tests.deploy.support import fake_cluster
 from tests.support.messages import assert_names
@@ -56,7 +56,7 @@ def test_real_cluster_named_lab_refuses_file_of_another_cluster(cluster, options
 
 
 def test_lab_accepts_file_of_any_cluster_for_publish_to(cluster, monkeypatch):
-    monkeypatch.setattr("deploy.operations.publish.LAB_STATE_DIR", cluster.state)
+    monkeypatch.setattr("deploy.operations.publish.to_cluster.LAB_STATE_DIR", cluster.state)
     Path("shop.toml").write_text('name = "shop"\nscheduled_events = false')
     cluster.run_checked("publish", "--config", "shop.toml", "--to", "state/site")
     assert cluster.read_release().settings.by_name["scheduled_events"] is False

@@ -9,7 +9,7 @@ import subprocess
 
 import pytest
 
-from deploy.operations.init import build_example_files
+from deploy.operations.project.init import build_example_files
 
 ACCEPTING, REJECTING, NO_RESPONSE = range(3)  # These are the exit codes of pg_isready.
 

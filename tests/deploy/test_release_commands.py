@@ -14,9 +14,9 @@ from deploy import CommandError
 from deploy.cluster.settings import Settings
 from deploy.lab import cloud_services
 from deploy.lab.state import Lab, build_lab_plan
-from deploy.operations import apply_release
-from deploy.operations import lab as lab_operations
-from deploy.operations import publish as publishing
+from deploy.operations.change import apply_release
+from deploy.operations.lab import life_cycle as lab_operations
+from deploy.operations.publish import to_cluster as publishing
 from deploy.release import edit
 from deploy.release.edit import (
     drain_node,
@@ -606,7 +606,7 @@ def test_migration_of_legacy_cluster_refuses_different_election_timing(
 ):
     """The nodes run an agent that predates releases. Only the lab gets the name `lab`."""
     if is_lab:
-        monkeypatch.setattr("deploy.operations.publish.LAB_STATE_DIR", cluster.state)
+        monkeypatch.setattr("deploy.operations.publish.to_cluster.LAB_STATE_DIR", cluster.state)
     published = cluster.state / SITE_DIR_NAME / CURRENT_RELEASE_PATH
     shutil.rmtree(published.parent)
     (cluster.state / "release.json").unlink()

@@ -6,7 +6,7 @@ import pytest
 
 from agent.protocol.marker import compute_key_id
 from deploy.node_programs import node_program
-from deploy.operations.node_access import NodeAccess
+from deploy.operations.nodes.access import NodeAccess
 from deploy.release.edit import WEBHOOK_URL_PATTERN
 from deploy.release.signing import decrypt_text, write_key_file
 from tests.deploy.support import fake_cluster

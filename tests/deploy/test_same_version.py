@@ -8,7 +8,7 @@ import pytest
 
 from agent.update.embedded_files import AGENT_FILES, SYSTEMD_FILES
 from deploy.cluster.settings import load_settings
-from deploy.operations import init
+from deploy.operations.project import init
 from deploy.release.application import build_application_files
 from deploy.release.bundle import render_embedded_files
 from deploy.util.checkout import CHECKOUT_DIR

@@ -15,11 +15,11 @@ from agent.config.service_stop import ServiceStop
 from deploy import CommandError
 from deploy.cli.service import start_command
 from deploy.node_programs import hold_program
-from deploy.operations.apply_release import ClusterSession, publish_change
-from deploy.operations.node_reports import HoldState, NodeReport, NodeSurvey
-from deploy.operations.resume_node import has_failed_since, is_node_held
-from deploy.operations.start_service import is_stop_in_effect
-from deploy.operations.stop_service import describe_plan, explain_obstacle, plan_stop
+from deploy.operations.change.apply_release import ClusterSession, publish_change
+from deploy.operations.stop_start.hold_reports import HoldState, NodeReport, NodeSurvey
+from deploy.operations.stop_start.resume_node import has_failed_since, is_node_held
+from deploy.operations.stop_start.start_service import is_stop_in_effect
+from deploy.operations.stop_start.stop_service import describe_plan, explain_obstacle, plan_stop
 from deploy.release.edit import (
     deserialize_release,
     drain_node,
@@ -270,7 +270,7 @@ def test_stop_waits_for_a_passive_node_whose_units_are_slow_to_stop(cluster, slo
 
 
 def test_stop_drains_nothing_if_the_chosen_node_never_stops(cluster, slow_node, monkeypatch):
-    monkeypatch.setattr("deploy.operations.stop_service.STOP_TIMEOUT_SECONDS", 0)
+    monkeypatch.setattr("deploy.operations.stop_start.stop_service.STOP_TIMEOUT_SECONDS", 0)
     slow_node.append("db.service is busy")
     result = cluster.run("stop")
     assert result.exit_code == 1, result.output
@@ -280,7 +280,7 @@ def test_stop_drains_nothing_if_the_chosen_node_never_stops(cluster, slow_node, 
 
 @pytest.mark.slow
 def test_waits_before_and_after_the_drain_share_one_time_limit(cluster, slow_node, monkeypatch):
-    monkeypatch.setattr("deploy.operations.stop_service.STOP_TIMEOUT_SECONDS", 1.9)
+    monkeypatch.setattr("deploy.operations.stop_start.stop_service.STOP_TIMEOUT_SECONDS", 1.9)
     slow_node.extend(["db.service is busy", "db.service is busy", "", "the disk is busy"])
     result = cluster.run("stop")
     assert result.exit_code == 1, result.output

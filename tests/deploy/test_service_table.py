@@ -15,7 +15,7 @@ import yaml
 from agent.installer.description import DESCRIPTION_NAME, INSTALLER_NAME
 from deploy.cluster.settings import load_settings
 from deploy.cluster.setup_files import FILE_NAME_PATTERN
-from deploy.operations.undelivered_settings import KEPT_APPLICATION_WARNING
+from deploy.operations.change.undelivered_settings import KEPT_APPLICATION_WARNING
 from deploy.release.application import build_application_files
 from tests.deploy import test_application
 from tests.deploy.support import fake_cluster

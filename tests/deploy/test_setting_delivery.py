@@ -15,7 +15,7 @@ from agent.util.paths import Paths
 from deploy.cloud_init import render_loader_conf
 from deploy.cluster.settings import SETTING_FIELDS, UNPUBLISHED_DELIVERIES, Settings, list_settings
 from deploy.display.production import PERMANENT_SETTINGS
-from deploy.operations.undelivered_settings import describe_undelivered_settings
+from deploy.operations.change.undelivered_settings import describe_undelivered_settings
 from deploy.release.edit import build_next_release, describe_release_changes, serialize_release
 from deploy.state_dir import StateDir
 from deploy.util.checkout import CHECKOUT_DIR
@@ -109,7 +109,9 @@ def test_publish_does_not_recommend_azure_up_for_setting_that_it_refuses(name, t
 def test_publish_applies_one_setting_and_names_the_other(cluster, tmp_path, monkeypatch, is_lab):
     """The cluster is named `lab` in both cases."""
     if is_lab:
-        monkeypatch.setattr("deploy.operations.undelivered_settings.LAB_STATE_DIR", cluster.state)
+        monkeypatch.setattr(
+            "deploy.operations.change.undelivered_settings.LAB_STATE_DIR", cluster.state
+        )
     (tmp_path / "cluster.toml").write_text("nodes = 5\nscheduled_events = false\n")
     output = cluster.run_checked("publish", "--config", "cluster.toml")
     assert_names(output, "nodes = 5")

@@ -10,7 +10,7 @@ import pytest
 from agent.protocol.rollout import APPLICATION_TRIAL_SECONDS
 from agent.util.json_codec import to_json
 from agent.util.node_warning import NodeWarning
-from deploy.operations.resume_node import STABLE_SECONDS
+from deploy.operations.stop_start.resume_node import STABLE_SECONDS
 from deploy.release.edit import undrain_node
 from deploy.release.service_stop import request_trial
 from tests.deploy import test_status_errors

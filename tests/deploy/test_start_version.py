@@ -7,9 +7,9 @@ import pytest
 
 from agent.config.service_stop import ServiceStop
 from deploy import CommandError
-from deploy.operations.apply_release import ClusterSession, publish_change
-from deploy.operations.node_reports import NodeReport
-from deploy.operations.start_version import (
+from deploy.operations.change.apply_release import ClusterSession, publish_change
+from deploy.operations.stop_start.hold_reports import NodeReport
+from deploy.operations.stop_start.start_version import (
     choose_node_for_version,
     describe_interruption_of_clients,
     plan_renewed_stop,

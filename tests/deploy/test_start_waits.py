@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from deploy.operations.start_version import ABSENCE_SECONDS, TRIAL_TIMEOUT_SECONDS
+from deploy.operations.stop_start.start_version import ABSENCE_SECONDS, TRIAL_TIMEOUT_SECONDS
 from tests.deploy import test_status_errors
 from tests.deploy.support import fake_cluster, held_nodes
 from tests.deploy.support.fake_nodes import NODES

@@ -13,7 +13,7 @@ import pytest
 from agent.service.diagnostics import describe_auxiliary_failure
 from agent.util.json_codec import to_json
 from deploy.cli.status import status_command
-from deploy.operations import failure_lines
+from deploy.operations.nodes import failure_lines
 from tests.deploy.support import fake_nodes
 from tests.deploy.support.fake_nodes import NODES
 from tests.deploy.test_logs import fail, say

@@ -22,7 +22,7 @@ from agent.util.disk_usage import list_shared_disk_warnings
 from agent.util.json_codec import to_json
 from agent.util.node_warning import NodeWarning
 from deploy.cli.status import status_command
-from deploy.operations import node_access
+from deploy.operations.nodes import access as node_access
 from deploy.status import cluster_view, port_probe
 from deploy.status.fetch import FetchResult, fetch_url, load_cluster_endpoints
 from deploy.status.hints import IN_MESSAGE, REMEDY_BY_CODE, wrap_node_commands

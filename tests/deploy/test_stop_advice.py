@@ -10,7 +10,7 @@ from agent.util.json_codec import to_json
 from agent.util.node_warning import NodeWarning
 from deploy.cli.check import check_command
 from deploy.cli.status import history_command
-from deploy.operations.check_report import CheckFinding
+from deploy.operations.check.report import CheckFinding
 from tests.deploy.support import fake_nodes
 from tests.deploy.support.fake_nodes import NODES
 from tests.deploy.test_status_screen import (

@@ -13,8 +13,9 @@ from agent import __version__
 from agent.config.release import PreferredNode
 from agent.config.service_stop import ServiceStop
 from deploy import CommandError
-from deploy.operations import rollout_progress, strict_publish
-from deploy.operations.apply_release import ClusterSession, publish_change
+from deploy.operations.change import rollout_progress
+from deploy.operations.change.apply_release import ClusterSession, publish_change
+from deploy.operations.publish import strict
 from deploy.release import edit
 from deploy.release.service_stop import begin_stop
 from tests.deploy.support import fake_cluster
@@ -71,8 +72,8 @@ class Project:
 
 @pytest.fixture
 def project(cluster, monkeypatch):
-    monkeypatch.setattr(strict_publish, "FIREWALL_WAIT_SECONDS", 1)
-    monkeypatch.setattr(strict_publish, "TOLERATED_UNREACHABLE_POLLS", 2)
+    monkeypatch.setattr(strict, "FIREWALL_WAIT_SECONDS", 1)
+    monkeypatch.setattr(strict, "TOLERATED_UNREACHABLE_POLLS", 2)
     monkeypatch.setattr(rollout_progress, "ROLLOUT_TIMEOUT_SECONDS", 0)
     return Project(cluster)
 
@@ -81,7 +82,7 @@ def project(cluster, monkeypatch):
 def service_port(project, monkeypatch):
     """Return a function that makes the service's port "open", "refusing" or "silent"."""
     monkeypatch.setattr(rollout_progress, "MAX_OUTAGE_SECONDS", 0)
-    monkeypatch.setattr(strict_publish, "FETCH_TIMEOUT_SECONDS", 0.2)
+    monkeypatch.setattr(strict, "FETCH_TIMEOUT_SECONDS", 0.2)
     monkeypatch.setattr("deploy.status.cluster_view.PortProbe.__init__.__defaults__", (0.2,))
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = server.getsockname()
@@ -101,7 +102,7 @@ def service_port(project, monkeypatch):
 
 @pytest.mark.long
 def test_strict_waits_for_firewall_and_trial_and_outlasts_a_lost_poll(project, monkeypatch):
-    monkeypatch.setattr(strict_publish, "FIREWALL_WAIT_SECONDS", 20)
+    monkeypatch.setattr(strict, "FIREWALL_WAIT_SECONDS", 20)
     site = project.cluster.sites.nodes["node1"]
     polls_after_upload = count()
     poll = 0

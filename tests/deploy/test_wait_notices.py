@@ -2,7 +2,7 @@
 
 import pytest
 
-from deploy.operations import apply_release, wait_notices
+from deploy.operations.change import apply_release, wait_notices
 from tests.deploy.support import fake_cluster
 from tests.support.messages import assert_names
 

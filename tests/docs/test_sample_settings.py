@@ -6,7 +6,7 @@ import textwrap
 import pytest
 
 from deploy.cluster.settings import tomllib
-from deploy.operations.init import STARTER_SETTINGS
+from deploy.operations.project.init import STARTER_SETTINGS
 from tests.docs.support.documents import DOCUMENT_NAMES, read_document
 
 SETTINGS_BLOCK = re.compile(

@@ -9,8 +9,8 @@ from agent import ConfigError
 from agent.config.timing import BASE_TIMING_SETTINGS
 from deploy import CommandError
 from deploy.lab import cloud_services, network, rootfs, state
-from deploy.operations import lab as lab_operations
-from deploy.operations.lab import resolve_lab_config
+from deploy.operations.lab import life_cycle as lab_operations
+from deploy.operations.lab.life_cycle import resolve_lab_config
 from deploy.release.edit import WEBHOOK_URL_PATTERN
 from deploy.release.signing import decrypt_text, ensure_generated_key
 from deploy.status.fetch import load_cluster_endpoints

@@ -13,8 +13,8 @@ from deploy.lab.mounts import mount_lab_memory
 from deploy.lab.node import build_exec_command, get_container
 from deploy.lab.packages import CACHE_BIND_OPTION
 from deploy.lab.state import Lab, build_lab_plan, save_endpoints, save_lab
-from deploy.operations import lab as lab_operations
-from deploy.operations.lab_differences import choose_suite
+from deploy.operations.lab import life_cycle as lab_operations
+from deploy.operations.lab.differences import choose_suite
 from deploy.status.cluster_view import Verdict, fetch_cluster_view
 from deploy.status.fetch import fetch_url, load_cluster_endpoints
 from tests.lab.support.cluster import boot_lock

@@ -8,7 +8,7 @@ import pytest
 from deploy import CommandError
 from deploy.lab import state
 from deploy.lab.variants import qemu, vm_image
-from deploy.operations.lab import resolve_lab_config
+from deploy.operations.lab.life_cycle import resolve_lab_config
 from tests.lab.experiments.pauses import NEVER, measure_pause
 from tests.lab.support.cluster import run_lab
 from tests.lab.support.defaults import INIT_OPTIONS

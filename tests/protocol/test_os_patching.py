@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from deploy.operations.patch import cancel_patching
+from deploy.operations.change.patch import cancel_patching
 from tests.protocol.simulator.faults import Faults
 from tests.protocol.support.clusters import (
     AGENT,

@@ -41,4 +41,4 @@ def stop_server(process, directory):
 @functools.lru_cache(MAX_SERVERS)
 def start_fork_server(source, *, with_azure):
     """Return a running server for a source directory, which has imported the Azure SDK or not."""
-    return ForkServer(source, ["deploy.operations.azure"] if with_azure else [])
+    return ForkServer(source, ["deploy.operations.azure.workflows"] if with_azure else [])

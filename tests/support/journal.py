@@ -2,7 +2,7 @@
 
 import json
 
-from deploy.operations.logs import parse_entry
+from deploy.operations.nodes.journals import parse_entry
 
 
 def parse_unit_output(unit, output):

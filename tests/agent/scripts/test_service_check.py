@@ -13,7 +13,7 @@ from agent.installer.check import is_loopback_address
 from agent.service.failures import read_check_failure
 from agent.service.systemd import SERVICE_CHECK_UNIT, Unit
 from agent.util.paths import Paths
-from deploy.operations.logs import is_consequence
+from deploy.operations.nodes.journals import is_consequence
 from deploy.release.application import build_program
 from deploy.release.bundle import CHECK_ENTRY_MODULE
 from tests.support.journal import parse_unit_output

@@ -21,7 +21,7 @@ from deploy.cluster.setup_files import (
     map_setup_files_to_site_paths,
     read_setup_files,
 )
-from deploy.operations.logs import find_errors
+from deploy.operations.nodes.journals import find_errors
 from deploy.release.signing import run_openssl_enc
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.agent.support import loader

@@ -15,15 +15,10 @@ from agent.config.release import Application
 from agent.config.service_stop import ServiceStop, read_service_stop
 from agent.protocol.rollout import APPLICATION_TRIAL_SECONDS
 from agent.util.json_codec import to_json
-from deploy.operations import (
-    node_watch,
-    resume_node,
-    rollout_progress,
-    start_version,
-    stop_service,
-)
-from deploy.operations.apply_release import ClusterSession, publish_change
-from deploy.operations.node_access import NodeAccess, NodeAccessError
+from deploy.operations.change import rollout_progress
+from deploy.operations.change.apply_release import ClusterSession, publish_change
+from deploy.operations.nodes.access import NodeAccess, NodeAccessError
+from deploy.operations.stop_start import resume_node, start_monitor, start_version, stop_service
 from deploy.release.service_stop import begin_stop, record_version_in_stop
 from deploy.status import cluster_view
 from tests.deploy.support.fake_nodes import NODES
@@ -290,7 +285,7 @@ def nodes(cluster, monkeypatch):
     fast_clock = SimpleNamespace(
         monotonic=clock.monotonic, sleep=lambda seconds: nodes.sleep(POLL_SECONDS * seconds)
     )
-    for module in (node_watch, resume_node, rollout_progress, start_version, stop_service):
+    for module in (start_monitor, resume_node, rollout_progress, start_version, stop_service):
         monkeypatch.setattr(module, "time", fast_clock)
     monkeypatch.setattr(cluster_view, "time", clock)
     return nodes

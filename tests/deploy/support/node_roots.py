@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from deploy.operations.node_access import PROGRAM_ARGV
+from deploy.operations.nodes.access import PROGRAM_ARGV
 from tests.deploy.support.fake_nodes import NODES
 
 needs_apt = pytest.mark.skipif(not shutil.which("apt-mark"), reason="apt is not installed")

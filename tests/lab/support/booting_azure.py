@@ -24,7 +24,7 @@ from deploy.lab import (
 )
 from deploy.lab.mounts import unmount_and_remove
 from deploy.lab.state import Lab, build_lab_plan, save_endpoints, save_lab
-from deploy.operations.lab import ensure_network, tear_down_lab
+from deploy.operations.lab.life_cycle import ensure_network, tear_down_lab
 from deploy.util.files import write_atomically
 from tests.azure.support.fake_azure.azure import FakeAzure
 

@@ -6,8 +6,8 @@ import time
 from pathlib import Path
 
 from deploy.cluster.settings import read_cluster_toml
-from deploy.operations.init import build_example_files, create_new_files
-from deploy.operations.lab_differences import choose_suite
+from deploy.operations.lab.differences import choose_suite
+from deploy.operations.project.init import build_example_files, create_new_files
 
 
 def read_init_settings():

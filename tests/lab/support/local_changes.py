@@ -1,8 +1,8 @@
 """Read what `check` and `status` say about changes that were made on the active node alone."""
 
 from deploy.lab import LAB_STATE_DIR
-from deploy.operations.compare_nodes import compare_nodes
-from deploy.operations.node_access import find_active_node, open_node_access
+from deploy.operations.check.compare_nodes import compare_nodes
+from deploy.operations.nodes.access import find_active_node, open_node_access
 from deploy.status.cluster_view import fetch_cluster_view
 from deploy.status.differing_units import find_differing_units
 from deploy.status.fetch import load_cluster_endpoints

@@ -12,7 +12,7 @@ from deploy.lab import LAB_STATE_DIR
 from deploy.lab.cloud_services import LAB_SITE_DIR
 from deploy.lab.demo import DEMO_UNIT_NAME
 from deploy.lab.variants.old_release import extract_commit
-from deploy.operations.apply_release import EXIT_NOT_APPLIED
+from deploy.operations.change.apply_release import EXIT_NOT_APPLIED
 from deploy.release.edit import build_agent
 from tests.agent.support.agent_source import replace_once
 from tests.lab.support.cluster import (

@@ -17,8 +17,8 @@ from pathlib import Path
 from deploy import CommandError
 from deploy.cluster.settings import load_settings
 from deploy.lab import LOAD_BALANCER_IP
-from deploy.operations.init import build_example_files, create_new_files
-from deploy.operations.lab_differences import choose_suite
+from deploy.operations.lab.differences import choose_suite
+from deploy.operations.project.init import build_example_files, create_new_files
 
 FOLDER = Path(__file__).parents[4] / "docs/applications"
 LAB_UP_COMMAND = re.compile(r"^ *active-passive lab (up --config .*?)(?: +#.*)?$", re.MULTILINE)

@@ -19,7 +19,7 @@ from deploy.lab.disk import SHARED_DIR
 from deploy.lab.mounts import mount_lab_memory, mount_overlay
 from deploy.lab.process import run_checked
 from deploy.lab.state import require_lab
-from deploy.operations.lab import bring_up_lab, resolve_lab_config
+from deploy.operations.lab.life_cycle import bring_up_lab, resolve_lab_config
 from tests.lab.support.cluster import run_and_check
 from tests.lab.support.disk_lab import SLOW_SECONDS
 

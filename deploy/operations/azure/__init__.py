@@ -1,0 +1,1 @@
+"""Create and change a cluster on Azure."""

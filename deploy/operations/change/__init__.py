@@ -1,0 +1,1 @@
+"""Publish any change as a release, and wait for its effect."""

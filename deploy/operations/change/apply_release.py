@@ -1,0 +1,630 @@
+"""Publish a release, and wait until the nodes have applied it."""
+
+import functools
+import json
+import math
+import os
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import click
+
+from agent.config.release import Release
+from deploy import CommandError
+from deploy.cluster.settings import SETTINGS_FILE
+from deploy.display.console import create_plain_console
+from deploy.display.upload import show_upload_progress
+from deploy.lab import LAB_STATE_DIR as LAB_STATE
+from deploy.operations.azure.lazy_import import import_azure_operations
+from deploy.operations.change.job_notices import describe_job_wait
+from deploy.operations.change.release_site import open_release_site
+from deploy.operations.change.signing_key import resolve_signing_key
+from deploy.operations.change.wait_notices import WaitAnnouncer
+from deploy.release.application_files import encrypt_application_files
+from deploy.release.compat_0_3 import format_timing_warning
+from deploy.release.edit import (
+    ReleaseEdit,
+    describe_release_changes,
+    drop_expired_directives,
+)
+from deploy.release.publish import (
+    AGENT_DOWNGRADE_WARNING,
+    UPDATE_TOOL_HINT,
+    Publication,
+    ReleaseSite,
+    SignedRelease,
+    cache_release,
+    download_application_files,
+    fetch_and_cache_release,
+    is_agent_downgrade,
+    publish_release,
+    upload_changed_files,
+)
+from deploy.release.published_secrets import compare_applications
+from deploy.release.service_stop import describe_threats_to_stop, get_service_stop
+from deploy.release.site_directories import validate_files_not_deleted
+from deploy.state_dir import StateDir
+from deploy.status.cluster_view import (
+    ClusterView,
+    Verdict,
+    fetch_cluster_view,
+    find_lagging_nodes,
+    poll_cluster_views,
+)
+from deploy.status.fetch import (
+    CLOCK_SKEW_WARNING_SECONDS,
+    ClusterEndpoints,
+    load_cluster_endpoints,
+    measure_clock_offset_seconds,
+)
+from deploy.status.hints import format_hint, format_name_list
+from deploy.status.node_view import NodeView
+from deploy.status.port_probe import omit_port_test
+from deploy.status.service_stop import find_stop
+from deploy.util.checkout import CHECKOUT_DIR
+from deploy.util.environment import RootRequiredError
+
+UNPUBLISHED_KEY_WARNING = (
+    "warning: the new cluster key may not be published yet. Run `active-passive keys rotate` again."
+)
+UNFINISHED_ROTATION_WARNING = (
+    "warning: your service's files on the release web site could not be encrypted with the new"
+    " cluster key, so a new node cannot install them. To finish the rotation, run `active-passive"
+    f" publish --config {SETTINGS_FILE}` with the files that you last published."
+)
+
+EXIT_NOT_APPLIED = 1
+"""The exit code if a reachable node does not apply the release in time."""
+
+# A node checks for a release once per period, and learns in its next election cycle what its peers
+# have. An agent that predates releases needs two more periods until its replacement runs.
+APPLY_TIMEOUT_PERIODS = 4
+APPLY_SLACK_SECONDS = 20.0
+FETCH_PERIODS = 1.25  # A node asks for a new release at least once in each period.
+
+BALANCER_WAIT_SECONDS = 12.0
+"""The load balancer detects a new active node within two health probes."""
+
+UNSERVED_NOTICE = "Clients are not served at the moment. To follow the recovery, run `watch`."
+
+MAX_UNREACHABLE_POLLS = 3
+"""From this poll on, stop waiting if no node is reachable."""
+
+
+@dataclass(frozen=True)
+class OperatorSession:
+    """The options of one command that publishes releases: its signing key and its output format."""
+
+    signing_key: str
+    as_json: bool
+
+    def echo(self, line: str) -> None:
+        """Print a message for the operator, on stderr if stdout is reserved for JSON."""
+        # A spinner replaces these streams to keep its line apart. By default, Click bypasses that.
+        click.echo(line, file=sys.stderr if self.as_json else sys.stdout)
+
+    def now(self) -> float:
+        """Return the Unix time to use for timestamps in a release."""
+        return time.time()
+
+
+@dataclass(frozen=True)
+class ClusterSession(OperatorSession):
+    """The options of one command that changes a running cluster."""
+
+    state_dir: Path
+
+    @functools.cached_property
+    def clock_offset_seconds(self) -> float:
+        """The number of seconds by which the cluster's clocks are ahead of this computer's.
+
+        It is measured on first use, and a large offset is reported to the operator.
+        """
+        seconds = 0.0
+        with suppress(CommandError):
+            seconds = measure_clock_offset_seconds(load_cluster_endpoints(self.state_dir))
+        if abs(seconds) > CLOCK_SKEW_WARNING_SECONDS:
+            direction = "behind" if seconds > 0 else "ahead of"
+            self.echo(
+                f"warning: this computer's clock is {abs(seconds):.0f} s {direction} the cluster's"
+                " clocks."
+            )
+        return seconds
+
+    def now(self) -> float:
+        """Return the current Unix time on the cluster's clocks, since the local one may be off."""
+        return time.time() + self.clock_offset_seconds
+
+    def compute_expiry(self, seconds: int) -> int:
+        """Return the cluster's Unix time `seconds` from now, rounded up to a whole second."""
+        return math.ceil(self.now()) + seconds
+
+
+def require_root_for_lab(state_dir: Path) -> None:
+    """Raise `RootRequiredError` if the cluster is the local lab and the user is not root."""
+    if state_dir == LAB_STATE and state_dir.is_dir() and os.geteuid() != 0:
+        # Name the cluster for the rerun under sudo, because root may have another default.
+        extra_args = ("--cluster", str(state_dir))
+        raise RootRequiredError(
+            "Changing the lab requires root privileges. Run the command with sudo.", *extra_args
+        )
+
+
+@dataclass(frozen=True)
+class ChangeRequest:
+    """A change to a cluster's release, and the outcome to wait for after it is published."""
+
+    edit: ReleaseEdit = lambda release: release
+    # Whether the change has had its intended effect, and the sentence to print if it never does.
+    is_fulfilled: Callable[[ClusterView, Release], bool] = lambda _view, _release: True
+    unfulfilled_message: str | Callable[[ClusterView], str] = ""
+    # The messages to print once, at the start of the wait.
+    list_notices: Callable[[ClusterView, Release], Iterable[str]] = lambda _view, _release: ()
+    # The warnings to look for in every poll. Each is printed once.
+    list_warnings: Callable[[ClusterView, Release], Iterable[str]] = lambda _view, _release: ()
+    extra_timeout_seconds: float = 0.0  # This is added to the usual timeout for a release.
+    # Whether further waiting is pointless.
+    should_stop_waiting: Callable[[ClusterView, Release], bool] = lambda _view, _release: False
+    # The cause of a failure, if it is known. The nodes' other reports are only its consequences.
+    explain_failure: Callable[[ClusterView, Release], str | None] = lambda _view, _release: None
+    moves_role: bool = False  # Whether a job on the active node can delay the effect.
+    # This reduces a view to the nodes whose reports decide the outcome.
+    select_nodes: Callable[[ClusterView, Release], ClusterView] = lambda view, _release: view
+    tests_service_port: bool = True
+    tolerated_unreachable_polls: int = 0  # How many polls in a row may reach no node.
+    # The last line of the output, if any. The third argument says whether the request is complete.
+    conclude: Callable[[ClusterView, Release, bool], str | None] = lambda *_: None
+
+    def load_endpoints(self, state_dir: Path) -> ClusterEndpoints:
+        """Return the addresses to poll while waiting for this change."""
+        cluster = load_cluster_endpoints(state_dir)
+        return cluster if self.tests_service_port else omit_port_test(cluster)
+
+    def describe_missing_effect(self, view: ClusterView) -> str:
+        """Return the sentence that says what has yet to happen in this state of the cluster."""
+        message = self.unfulfilled_message
+        return message(view) if callable(message) else message
+
+
+def execute_request(session: ClusterSession, request: ChangeRequest) -> None:
+    """Publish a change, wait until the nodes have applied it, print the result, and exit."""
+    load_cluster_endpoints(session.state_dir)  # Reject an invalid cluster before publishing.
+    require_root_for_lab(session.state_dir)
+    publication = publish_change(session, request.edit)
+    wait_and_report(session, publication, request)
+
+
+def publish_change(session: ClusterSession, edit: ReleaseEdit) -> Publication:
+    """Apply `edit` to the cluster's latest release, and sign and publish the result."""
+    key = resolve_signing_key(session.signing_key, session.state_dir)
+    cluster_key_file = StateDir(session.state_dir).key_file
+    with open_release_site(session.state_dir) as site:
+        previous = require_latest_release(site, session.state_dir, key)
+        release = edit(drop_expired_directives(previous.release, session.now()))
+        application = previous.release.application
+        if not release.cluster_key or not application:
+            return announce_and_publish(
+                session, site, previous, release, key=key, folder=session.state_dir
+            )
+
+        # The release rotates the cluster key, so the application's files must be encrypted again.
+        # Nodes keep the old key until all of them have the new one.
+        with warn_if_interrupted(UNPUBLISHED_KEY_WARNING):
+            files = download_application_files(site, application, [cluster_key_file])
+            publication = announce_and_publish(
+                session, site, previous, release, key=key, folder=session.state_dir
+            )
+        with warn_if_interrupted(UNFINISHED_ROTATION_WARNING), show_upload_progress() as report:
+            encrypted_files = encrypt_application_files(files, application, cluster_key_file)
+            upload_changed_files(site, encrypted_files, report)
+        if not files:
+            session.echo(UNFINISHED_ROTATION_WARNING)
+        return publication
+
+
+@contextmanager
+def warn_if_interrupted(warning: str) -> Iterator[None]:
+    """Print a warning if an error or Ctrl-C ends the block."""
+    is_finished = False
+    try:
+        yield
+        is_finished = True
+    finally:
+        if not is_finished:
+            click.echo(warning, err=True)
+
+
+def require_latest_release(site: ReleaseSite, state_dir: Path, key: Path) -> SignedRelease:
+    """Fetch the latest release from the site, or raise `CommandError` if it has none."""
+    if release := fetch_and_cache_release(site, state_dir, key):
+        # Some commands change the nodes before they publish, and must be refused before that.
+        validate_files_not_deleted(site, state_dir, release.release)
+        return release
+    raise CommandError(
+        f"The release web site {site.location} has no release yet. Run `publish` to create the"
+        " first release."
+    )
+
+
+def announce_and_publish(
+    session: OperatorSession,
+    site: ReleaseSite,
+    previous: SignedRelease | None,
+    release: Release,
+    *,
+    key: Path,
+    folder: Path | None,
+    code: bytes | None = None,
+    files: Mapping[str, bytes] = {},
+    installed_signer: str = "",
+    has_unapplied_input: bool = False,
+) -> Publication:
+    """Print how a release differs from the previous one, then sign, upload and cache it.
+
+    `folder` is the cluster's state directory, `code` is a new agent, and `files` are further files
+    to upload. See `publish_release`. `has_unapplied_input` means that the operator was warned about
+    a file or setting that the release leaves out.
+    """
+    validate_files_not_deleted(site, folder, release, code, files)
+    now = session.now()
+    old_release = previous.release if previous else None
+    in_effect = drop_expired_directives(old_release, now) if old_release else None
+    application_changes = compare_applications(
+        old_release, release, StateDir(folder or Path()).key_file
+    )
+    confirm_threats_to_stop(session, list(describe_threats_to_stop(in_effect, release)))
+    if lines := describe_release_changes(in_effect, release):
+        lines += application_changes.lines
+        lines += list_release_warnings(site, old_release, release)
+        for line in lines:
+            session.echo(line)
+        if application_changes.replaces_secret:
+            confirm_secret_change()
+        session.echo(
+            f"Signing the release with {key}. You may be asked to enter a passphrase or to touch"
+            " your security key."
+        )
+    if code is not None and is_agent_downgrade(site, previous, code):
+        click.echo(AGENT_DOWNGRADE_WARNING, err=True)
+
+    with show_upload_progress() as report:
+        publication = publish_release(
+            site,
+            previous,
+            release,
+            key=key,
+            now=now,
+            code=code,
+            files=files,
+            folder=folder,
+            installed_signer=installed_signer,
+            report=report,
+        )
+    cache_release(folder, publication.after)
+
+    current = publication.after.release
+    if publication.after is previous and has_unapplied_input:
+        session.echo(
+            f"No new release was published, so {current.cluster} stays at release"
+            f" {current.generation}."
+        )
+    elif publication.after is previous:
+        session.echo(
+            f"Nothing to change: release {current.generation} of {current.cluster} is already up to"
+            " date."
+        )
+        is_installed_package = not (CHECKOUT_DIR / "pyproject.toml").is_file()
+        if code is not None and is_installed_package:
+            click.echo(UPDATE_TOOL_HINT, err=True)
+    else:
+        session.echo(f"Release {current.generation} of {current.cluster} is published.")
+    return publication
+
+
+def confirm_threats_to_stop(session: OperatorSession, warnings: list[str]) -> None:
+    """Print how a change weakens `stop`, and at a terminal ask whether to go on."""
+    for warning in warnings:
+        session.echo(warning)
+    if warnings and sys.stdin.isatty():
+        click.confirm("Publish this change anyway?", abort=True, err=True)
+
+
+def confirm_secret_change() -> None:
+    """At a terminal, ask before a published secret is replaced. Raise `CommandError` if refused."""
+    if not sys.stdin.isatty():
+        return
+    with suppress(click.Abort):
+        if click.confirm("Change or remove the published secrets as listed?", err=True):
+            return
+    raise CommandError(
+        "Nothing was published. If your copy of a secret is outdated, delete its file, so that the"
+        " cluster keeps the published value."
+    )
+
+
+def list_release_warnings(
+    site: ReleaseSite, previous: Release | None, release: Release
+) -> Iterator[str]:
+    """Yield warnings if a release leaves no standby node, or may not work with older versions."""
+    undrained_nodes = [name for name in release.nodes if name not in release.drained]
+    has_drain_changed = previous is None or previous.drained != release.drained
+    if len(undrained_nodes) == 1 and has_drain_changed and not get_service_stop(release):
+        yield (
+            f"warning: all nodes except {undrained_nodes[0]} are drained. If {undrained_nodes[0]}"
+            " fails, no other node can take over."
+        )
+    if warning := format_timing_warning(site, previous, release):
+        yield warning
+
+
+def refresh_key_tag(session: ClusterSession) -> None:
+    """Try to write the new cluster key's fingerprint into the tag of an Azure resource group.
+
+    An operator with the role Reader may not do that, so `azure up` also accepts the fingerprint in
+    the signed release.
+    """
+    state = StateDir(session.state_dir)
+    if not state.is_on_azure:
+        return
+    try:
+        import_azure_operations().update_key_tag(state.read_azure_endpoints(), state.read_key())
+    except CommandError:
+        session.echo(
+            "The resource group's tag `key` could not be updated, and still names an earlier"
+            " cluster key. That affects only `azure up` of version 0.12.1 or older."
+        )
+
+
+def wait_and_report(
+    session: ClusterSession,
+    publication: Publication,
+    request: ChangeRequest,
+    *,
+    unreachable_exit_code: int = 1,
+) -> None:
+    """Wait for the nodes to apply a published release, print the result, and exit.
+
+    If no node is reachable from this computer, the exit code is `unreachable_exit_code`.
+    """
+    view = wait_for_publication(session, publication, request)
+    report_and_exit(
+        session, publication, request, view, unreachable_exit_code=unreachable_exit_code
+    )
+
+
+def wait_for_publication(
+    session: ClusterSession, publication: Publication, request: ChangeRequest
+) -> ClusterView:
+    """Wait as `wait_until_applied` does, and say after Ctrl-C that the release stays published."""
+    release = publication.after.release
+    if release.cluster_key:
+        refresh_key_tag(session)
+    try:
+        return wait_until_applied(session, release, request)
+    except KeyboardInterrupt:
+        session.echo(
+            f"Stopped waiting. Release {release.generation} remains published, and the nodes"
+            " continue to apply it. Run `status` to follow their progress."
+        )
+        raise
+
+
+def report_and_exit(
+    session: ClusterSession,
+    publication: Publication,
+    request: ChangeRequest,
+    view: ClusterView,
+    *,
+    unreachable_exit_code: int = 1,
+) -> None:
+    """Print the result that the last view of the cluster shows for a publication, and exit."""
+    release = publication.after.release
+    state = StateDir(session.state_dir)
+    is_complete = is_request_complete(view, release, request)  # This may still print progress.
+    selected_view = request.select_nodes(view, release)
+    for line in describe_result(selected_view, release, request):
+        session.echo(line)
+    if conclusion := request.conclude(selected_view, release, is_complete):
+        session.echo(conclusion)
+    if session.as_json:
+        result = build_json_result(publication, view, done=is_complete)
+        previous = publication.before.release if publication.before else None
+        result["changes"] += compare_applications(previous, release, state.key_file).lines
+        click.echo(json.dumps(result, indent=2))
+    failure_exit_code = EXIT_NOT_APPLIED if view.is_reachable else unreachable_exit_code
+    click.get_current_context().exit(0 if is_complete else failure_exit_code)
+
+
+def is_request_complete(view: ClusterView, release: Release, request: ChangeRequest) -> bool:
+    """Return whether all reachable nodes have applied the release and it has had its effect."""
+    view = request.select_nodes(view, release)
+    lagging_nodes = find_lagging_nodes(view, release.generation)
+    return view.is_reachable and not lagging_nodes and request.is_fulfilled(view, release)
+
+
+def wait_until_applied(
+    session: ClusterSession, release: Release, request: ChangeRequest
+) -> ClusterView:
+    """Poll the cluster until a release has taken effect or time is up, and return its last status.
+
+    Once the request is complete, wait briefly for the load balancer to follow the active node.
+    """
+    started_at = time.monotonic()
+    console = create_plain_console(stderr=session.as_json)
+    cluster = request.load_endpoints(session.state_dir)
+    timeout = APPLY_TIMEOUT_PERIODS * release.settings.period_seconds + APPLY_SLACK_SECONDS
+    # A new active node also needs time to start the service.
+    initial_view = fetch_cluster_view(cluster)
+    timeout += max(node.start_seconds or 0 for node in initial_view.nodes)
+    timeout += request.extra_timeout_seconds
+
+    announced_nodes: set[str] = set()
+    announced_delay = None
+    known_warnings = set(describe_killed_stops(initial_view))
+    describe_move = request.describe_missing_effect if request.moves_role else None
+    announcer = WaitAnnouncer(session.echo, release, timeout, describe_move)
+    completed_at = None
+    unreachable_polls = 0
+    spinner_text = f"Waiting up to {timeout:.0f} s for the change to take effect"
+    with console.status(spinner_text) if console.file.isatty() else nullcontext():
+        for poll_count, whole_view in enumerate(poll_cluster_views(cluster, timeout), start=1):
+            view = request.select_nodes(whole_view, release)
+            lagging_nodes = find_lagging_nodes(view, release.generation)
+            warnings = [*describe_killed_stops(view), *request.list_warnings(view, release)]
+            announce_new_warnings(session, warnings, known_warnings)
+            if poll_count == 1:
+                for notice in request.list_notices(view, release):
+                    session.echo(notice)
+            elapsed = time.monotonic() - started_at
+            delay = find_job_wait(view, release, request) or describe_late_downloads(
+                view, release, elapsed
+            )
+            if delay and delay != announced_delay:
+                session.echo(delay)
+                announced_delay = delay
+            for name in list_reachable_nodes(view, excluding={*lagging_nodes, *announced_nodes}):
+                session.echo(f"{elapsed:6.1f} s  {name} has applied release {release.generation}")
+                announced_nodes.add(name)
+
+            unreachable_polls = 0 if view.is_reachable else unreachable_polls + 1
+            is_unreachable = unreachable_polls > request.tolerated_unreachable_polls
+            if (
+                (is_unreachable and poll_count >= MAX_UNREACHABLE_POLLS)
+                or is_release_refused(view, lagging_nodes, release)
+                or request.should_stop_waiting(view, release)
+            ):
+                break
+            if not is_request_complete(view, release, request):
+                announcer.announce(view, elapsed)
+                continue
+            if completed_at is None:
+                completed_at = time.monotonic()
+            has_waited_enough = time.monotonic() - completed_at > BALANCER_WAIT_SECONDS
+            if view.verdict == Verdict.SERVED or has_waited_enough:
+                break
+    return whole_view
+
+
+def describe_late_downloads(
+    view: ClusterView, release: Release, elapsed_seconds: float
+) -> str | None:
+    """Return a message about nodes that are late with the download or cannot reach the site."""
+    is_late = elapsed_seconds > FETCH_PERIODS * release.settings.period_seconds
+    names = [
+        node.node
+        for node in view.nodes
+        if node.release
+        and node.release.current_generation < release.generation
+        and not has_refused_release(node, release)
+        and (is_late or node.cannot_reach_release_site)
+    ]
+    if not names:
+        return None
+    return (
+        f"Release {release.generation} has not reached {format_name_list(names)} yet. The release"
+        " web site may be unreachable from there, or the self-check of a new agent may be slow."
+        " The change takes effect as soon as the release arrives."
+    )
+
+
+def list_reachable_nodes(view: ClusterView, *, excluding: set[str]) -> list[str]:
+    """Return the names of the reachable nodes, without the excluded ones."""
+    return [node.node for node in view.nodes if node.is_reachable and node.node not in excluding]
+
+
+def find_job_wait(view: ClusterView, release: Release, request: ChangeRequest) -> str | None:
+    """Return a message about the jobs that delay a requested move of the role, or None."""
+    if not request.moves_role or request.is_fulfilled(view, release):
+        return None
+    if request.should_stop_waiting(view, release):
+        return None
+    return describe_job_wait(view, release)
+
+
+def describe_killed_stops(view: ClusterView) -> list[str]:
+    """Return a message for each node that recently killed units which did not stop in time."""
+    return [f"{node.node}: {node.killed_stop}." for node in view.nodes if node.killed_stop]
+
+
+def announce_new_warnings(session: ClusterSession, warnings: list[str], known: set[str]) -> None:
+    """Print each warning that is not in `known`, and add it there."""
+    for message in warnings:
+        if message not in known:
+            known.add(message)
+            session.echo(f"warning: {message}")
+
+
+def is_release_refused(view: ClusterView, lagging_nodes: dict[str, str], release: Release) -> bool:
+    """Return whether some nodes have not applied a release, and all of those have rejected it."""
+    refusing_nodes = {node.node for node in view.nodes if has_refused_release(node, release)}
+    return bool(lagging_nodes) and refusing_nodes.issuperset(lagging_nodes)
+
+
+def has_refused_release(node: NodeView, release: Release) -> bool:
+    """Return whether a node reports that it has rejected this release or its agent."""
+    return node.get_reason_fields("refused").get("generation") == str(release.generation)
+
+
+def describe_result(view: ClusterView, release: Release, request: ChangeRequest) -> Iterator[str]:
+    """Yield the lines that tell the operator how the nodes have handled a published release."""
+    lagging_nodes = find_lagging_nodes(view, release.generation)
+    if not lagging_nodes and (failure := request.explain_failure(view, release)):
+        is_served = view.verdict == Verdict.SERVED
+        yield view.summary if is_served else UNSERVED_NOTICE
+        yield failure
+        return
+    # The remedy for a node that awaits `start` would undo only a part of `stop`.
+    excused_nodes = {*release.drained, *filter(find_stop(view.nodes).affects, release.nodes)}
+    for node in view.nodes:
+        if not node.is_reachable:
+            yield (
+                f"{node.node} is unreachable ({node.reason}). It will apply the release when it is"
+                " back online."
+            )
+        elif node.node in lagging_nodes:
+            reason = lagging_nodes[node.node]
+            yield f"{node.node} has not applied release {release.generation}: {reason}."
+        elif node.release and node.release.running_build != release.build:
+            running_build = node.release.running_build
+            yield (
+                f"{node.node} still runs agent build {running_build} and will update to"
+                f" {release.build}. The nodes update one at a time."
+            )
+        elif node.is_declining_role and node.node not in excused_nodes:
+            hint = format_hint(node.get_reason_fields("reason"), node.node)
+            yield f"{node.reason.rstrip('.')}{hint}."
+    if not view.is_reachable:
+        yield (
+            "No node is reachable from this computer, so it is unknown whether the nodes have"
+            " applied the release."
+        )
+    elif not lagging_nodes and not request.is_fulfilled(view, release):
+        missing_effect = request.describe_missing_effect(view)
+        yield f"All reachable nodes have applied the release. {missing_effect}"
+    if job_wait := find_job_wait(view, release, request):
+        yield job_wait
+    yield view.summary
+
+
+def build_json_result(publication: Publication, view: ClusterView, *, done: bool) -> dict[str, Any]:
+    """Return the `--json` output of a command that has published a release."""
+    release = publication.after.release
+    previous = publication.before.release if publication.before else None
+    lagging_nodes = find_lagging_nodes(view, release.generation)
+    return {
+        "cluster": release.cluster,
+        "generation": release.generation,
+        "changes": describe_release_changes(previous, release),
+        "done": done,
+        "nodes": {
+            node.node: {"reached": node.is_reachable, "why_not": lagging_nodes.get(node.node, "")}
+            for node in view.nodes
+        },
+        "active": view.active,
+        "sentence": view.summary,
+    }

@@ -1,0 +1,301 @@
+"""Follow the rollout of a new application version, and print its progress for `publish`."""
+
+import time
+from collections.abc import Callable
+from dataclasses import replace
+
+from agent.config.release import Application, Release
+from agent.rules.application_rollout import ROLLOUT_ABSENCE_TIMEOUT_SECONDS
+from agent.util.reason import remove_durations
+from deploy.lab import LAB_STATE_DIR
+from deploy.operations.change.apply_release import (
+    ChangeRequest,
+    ClusterSession,
+    has_refused_release,
+)
+from deploy.operations.change.eligibility import describe_imminent_failback
+from deploy.release.service_stop import get_service_stop
+from deploy.status.cluster_view import ClusterView, Verdict, find_lagging_nodes
+from deploy.status.hints import find_remedy, format_hint
+from deploy.status.lab_memory import describe_memory_shortage, is_lab_full, is_lab_nearly_full
+from deploy.status.node_view import NodeView
+from deploy.status.trial import describe_trial
+
+ROLLOUT_TIMEOUT_SECONDS = 3600.0
+MAX_OUTAGE_SECONDS = 60.0
+"""Once all nodes have the new version, a longer outage than this means that the rollout failed."""
+PLANNED_MOVE_SECONDS = 30.0
+"""A rollout moves the service on purpose, so a shorter outage than this needs no explanation."""
+FAILBACK_WAIT_SECONDS = 30.0
+"""A failback that has not begun by then is held up, for example by a job."""
+ROLLOUT_FAILURE_CODES = {"application_failed", "application_unreadable"}
+STOP_NOTICE = (
+    "`stop` is in effect, so no version is rolled out now. When the data is ready, run"
+    " `active-passive start`."
+)
+UNSEEN_OUTAGE_WARNING = (
+    "the trial cannot see that clients do not reach the service, so the cluster will not go back"
+    " by itself. To return to the old version, press Ctrl-C, restore the old files, and repeat"
+    " this command."
+)
+
+
+class ProgressLog:
+    """Prints what each node is doing, with the time since the rollout began."""
+
+    def __init__(self, echo: Callable[[str], None]) -> None:
+        self.echo = echo
+        self.started_at = time.monotonic()
+        self.last_messages: dict[str, str] = {}
+
+    def report(self, name: str, message: str) -> None:
+        """Print a message, unless it is empty or repeats the last one apart from durations."""
+        stable_text = remove_durations(message)
+        if message and self.last_messages.get(name) != stable_text:
+            self.echo(f"{time.monotonic() - self.started_at:6.1f} s  {name}: {message}")
+            self.last_messages[name] = stable_text
+
+
+class RolloutMonitor:
+    """Tracks the rollout of an application version through the status that the nodes report."""
+
+    def __init__(self, session: ClusterSession) -> None:
+        self.session = session
+        self.progress = ProgressLog(session.echo)
+        self.is_on_all_nodes = False
+        self.has_seen_outage = False
+        self.has_seen_full_lab = False
+        self.has_printed_hidden_changes = False
+        # This stays None if the load balancer cannot be reached from this computer.
+        self.last_served_at: float | None = None
+        self.failback_due_at: float | None = None
+
+    @property
+    def is_lab(self) -> bool:
+        """Whether the rollout is in the lab, which may also run beside another cluster."""
+        return self.session.state_dir == LAB_STATE_DIR
+
+    def build_request(self) -> ChangeRequest:
+        """Return a request that changes nothing, but waits for the rollout to finish or fail."""
+        return ChangeRequest(
+            is_fulfilled=self.is_complete,
+            unfulfilled_message=(
+                "The new version is not installed on all nodes, or clients are not"
+                " being served. Run `status` to see why."
+            ),
+            extra_timeout_seconds=ROLLOUT_TIMEOUT_SECONDS,
+            should_stop_waiting=self.has_failed,
+            explain_failure=self.explain_failure,
+        )
+
+    def explain_failure(self, view: ClusterView, release: Release) -> str | None:
+        """Return why the rollout has failed and what to do, or None if that is not known."""
+        if replacement := explain_replaced_version(view, release):
+            return replacement
+        lacks_memory = self.has_seen_full_lab or (self.is_lab and is_lab_nearly_full())
+        if lacks_memory and not self.is_complete(view, release):
+            return f"The rollout has not finished. {describe_memory_shortage()}"
+        return explain_failed_version(view, release)
+
+    def is_complete(self, view: ClusterView, release: Release) -> bool:
+        """Print progress, and return whether the new version is installed and clients are served.
+
+        Unreachable and drained nodes do not count, because they get the version later.
+        """
+        if is_version_replaced(view, release):
+            return False
+        version = release.application.version if release.application else None
+        is_served = view.verdict == Verdict.SERVED
+        self.report_outage(view)
+        self.is_on_all_nodes = True
+        for node in view.nodes:
+            if not node.is_reachable or version is None:
+                continue
+            if node.application == version:
+                self.progress.report(node.node, f"version {version} is installed")
+                self.print_hidden_changes(node)
+                continue
+            self.progress.report(node.node, node.rollout_message or "")
+            if not node.drained:
+                self.is_on_all_nodes = False
+        self.progress.report("action needed", describe_needed_action(view))
+        is_finished = self.is_on_all_nodes and (is_served or self.last_served_at is None)
+        return is_finished and not self.should_await_failback(view, release)
+
+    def should_await_failback(self, view: ClusterView, release: Release) -> bool:
+        """Announce a failback that follows the rollout, and return whether to wait for it."""
+        message = describe_imminent_failback(view, release)
+        if not message:
+            return False
+        self.progress.report("failback", message)
+        self.failback_due_at = self.failback_due_at or time.monotonic()
+        return time.monotonic() - self.failback_due_at < FAILBACK_WAIT_SECONDS
+
+    def report_outage(self, view: ClusterView) -> None:
+        """Print when an outage begins and ends, and its cause if it outlasts a planned move.
+
+        This is called for each poll. The progress log prints a message only when it has changed.
+        """
+        if view.verdict == Verdict.SERVED:
+            self.last_served_at = time.monotonic()
+            if self.has_seen_outage:
+                self.progress.report("clients", f"served by {view.active}")
+        elif self.last_served_at is not None:  # Otherwise, this computer may just lack a route.
+            self.has_seen_outage = True
+            if self.measure_outage_seconds() > PLANNED_MOVE_SECONDS:
+                self.explain_long_outage(view)
+            else:
+                self.progress.report("clients", "not served while the service moves or restarts")
+
+    def explain_long_outage(self, view: ClusterView) -> None:
+        """Print the cause of an outage, and warn if the version will pass its trial despite it."""
+        summary = view.summary
+        serving_seconds = get_serving_seconds_on_trial(view)
+        if serving_seconds is not None and (trial := describe_trial(view.nodes)):
+            # These sentences promise a way back, but the node sees no reason to take it.
+            summary = summary.replace(f" {trial}", "")
+        self.progress.report("clients", summary.rstrip("."))
+        # After a slow start, the load balancer still needs its usual time to follow.
+        if serving_seconds and serving_seconds > PLANNED_MOVE_SECONDS:
+            self.progress.report("warning", UNSEEN_OUTAGE_WARNING)
+
+    def measure_outage_seconds(self) -> float:
+        """Return how long ago clients were last seen to be served, or 0 if they never were."""
+        return 0 if self.last_served_at is None else time.monotonic() - self.last_served_at
+
+    def print_hidden_changes(self, node: NodeView) -> None:
+        """Print once that the shared disk hides changes of the version that a node has."""
+        if not self.has_printed_hidden_changes and (message := describe_hidden_changes(node)):
+            self.session.echo(message)
+            self.has_printed_hidden_changes = True
+
+    def has_failed(self, view: ClusterView, release: Release) -> bool:
+        """Return whether the version was replaced or rejected, or a long outage followed it."""
+        if is_version_replaced(view, release):
+            self.progress.report("rollout", "a later release has replaced this version")
+            return True
+        if self.is_lab and is_lab_full():
+            self.has_seen_full_lab = True
+            return True  # The nodes may be unable even to report a failure.
+        limit_seconds = MAX_OUTAGE_SECONDS
+        if self.failback_due_at:
+            limit_seconds += max((node.start_seconds or 0 for node in view.nodes), default=0)
+        if self.is_on_all_nodes and self.measure_outage_seconds() > limit_seconds:
+            return True
+        lagging_nodes = find_lagging_nodes(view, release.generation)
+        for node in view.nodes:
+            if has_refused_release(node, release):
+                refusal = node.release.refused if node.release else ""
+                self.progress.report(
+                    node.node,
+                    "the service cannot be updated because the node rejected the release or"
+                    f" its agent ({refusal})",
+                )
+                return True
+            if node.node not in lagging_nodes and has_version_failed(node, release.application):
+                self.progress.report(node.node, node.rollout_message or "")
+                return True
+        return False
+
+
+def build_rollout_request(session: ClusterSession, release: Release) -> ChangeRequest:
+    """Return a request that waits for a rollout, unless that is left to `start`."""
+    stop = get_service_stop(release)
+    if not (stop and stop.version):
+        return replace(RolloutMonitor(session).build_request(), conclude=describe_unseen_result)
+
+    def has_version_served(view: ClusterView, release: Release) -> bool:
+        version = release.application.version if release.application else None
+        return any(node.application == version for node in view.nodes)
+
+    return ChangeRequest(
+        is_fulfilled=has_version_served,
+        unfulfilled_message="The version has not been tried yet.",
+        list_notices=lambda _view, _release: [STOP_NOTICE],
+        should_stop_waiting=lambda view, release: not find_lagging_nodes(view, release.generation),
+    )
+
+
+def is_version_replaced(view: ClusterView, release: Release) -> bool:
+    """Return whether a node has a later release that no longer names this release's version."""
+    if release.application is None:
+        return False
+    version = release.application.version
+    # A node that lacks the published version names it in each message about its progress.
+    return any(
+        version not in (node.rollout_message or node.application or "")
+        for node in view.nodes
+        if node.has_fresh_status and node.generation > release.generation
+    )
+
+
+def explain_replaced_version(view: ClusterView, release: Release) -> str | None:
+    """Return that a later release has replaced a release's version and what to do, or None."""
+    if release.application is None or not is_version_replaced(view, release):
+        return None
+    return (
+        f"A later release has replaced version {release.application.version}, so the nodes no"
+        " longer roll it out. To follow the later version, run `active-passive status`."
+    )
+
+
+def describe_unseen_result(view: ClusterView, release: Release, is_complete: bool) -> str | None:
+    """Return a warning if `publish` exits with 0 although it has not seen the version serve."""
+    is_unseen = not view.is_reachable or (is_complete and view.verdict != Verdict.SERVED)
+    if release.application is None or not is_unseen:
+        return None
+    return (
+        f"warning: this computer could not see whether version {release.application.version} serves"
+        " clients, so the exit code does not tell. In a pipeline, use `publish --strict`."
+    )
+
+
+def get_serving_seconds_on_trial(view: ClusterView) -> float | None:
+    """Return how long a version on trial has served according to its node, or None if none does."""
+    for node in view.nodes:
+        code = node.get_reason_fields("application_due").get("code")
+        if node.node == view.active and code == "application_on_trial" and not node.outage:
+            return node.serving_seconds
+    return None
+
+
+def explain_failed_version(view: ClusterView, release: Release) -> str | None:
+    """Return why the version of the service in a release has failed and what to do, or None."""
+    for node in view.nodes:
+        if has_version_failed(node, release.application):
+            reason = node.get_reason_fields("application_due")
+            hint = format_hint(reason, node.failed_rollout_node or node.node)
+            return f"The rollout has stopped, because {node.rollout_message}{hint}."
+    return None
+
+
+def describe_hidden_changes(node: NodeView) -> str | None:
+    """Return a node's warning that the shared disk hides changes of its version, or None."""
+    for warning in node.warnings:
+        if warning.code == "setup_changes_hidden":
+            return f"warning: {warning}."
+    return None
+
+
+def describe_needed_action(view: ClusterView) -> str:
+    """Return what the operator must do before the rollout can go on, or ""."""
+    for node in view.nodes:
+        reason = node.get_reason_fields("application_due")
+        if reason.get("code") == "application_held_back":
+            return f"{find_remedy(reason, node.node)} in another terminal."
+        for warning in node.warnings:
+            if warning.code == "disk_directory_missing":
+                minutes = ROLLOUT_ABSENCE_TIMEOUT_SECONDS / 60
+                return (
+                    f"{warning}. Use another terminal. The rollout waits for {minutes:g} minutes."
+                )
+    return ""
+
+
+def has_version_failed(node: NodeView, application: Application | None) -> bool:
+    """Return whether a node reports that the given application version failed there."""
+    if application is None:
+        return False
+    reason = node.get_reason_fields("application_due")
+    is_same_version = reason.get("version") == application.version
+    return is_same_version and reason.get("code") in ROLLOUT_FAILURE_CODES

@@ -1,0 +1,1 @@
+"""Recover access to a cluster, and replace its keys."""

@@ -1,0 +1,1 @@
+"""Carry out the `lab` commands."""

@@ -1,0 +1,544 @@
+"""Create, update and remove the lab, which is a whole cluster running on the local host."""
+
+import signal
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from agent.config.release import Release
+from agent.config.settings import Delivery, list_shared_settings
+from agent.util.json_codec import keys_to_attributes
+from deploy import CommandError
+from deploy.cloud_init import find_public_setup_files, render_user_data
+from deploy.cluster.nodes_info import build_nodes_info, read_nodes
+from deploy.cluster.plan import Node, Plan
+from deploy.cluster.ports import format_number_ranges
+from deploy.cluster.service import Service
+from deploy.cluster.service_warnings import review_service
+from deploy.cluster.settings import (
+    Settings,
+    list_settings,
+    read_cluster_toml,
+    validate_given_settings,
+)
+from deploy.cluster.setup_files import SetupFiles
+from deploy.display.console import create_plain_console
+from deploy.display.status import create_progress_display
+from deploy.lab import (
+    BOOTSTRAP_URL,
+    LAB_CLUSTER_NAME,
+    LAB_STATE_DIR,
+    cloud_services,
+    container,
+    demo,
+    disk,
+    network,
+    node,
+    packages,
+    process,
+    rootfs,
+    shutdown,
+)
+from deploy.lab.mounts import mount_lab_memory, unmount_and_remove
+from deploy.lab.state import (
+    LAB_SETTINGS,
+    VARIANT_OPTIONS,
+    Lab,
+    build_lab_plan,
+    get_lab_settings,
+    load_running_lab,
+    lock_lab,
+    require_lab,
+    save_endpoints,
+    save_lab,
+)
+from deploy.lab.variants import old_release, qemu, vm_image
+from deploy.lab.variants.customized_host import PROXIED
+from deploy.operations.change.eligibility import describe_imminent_failback
+from deploy.operations.change.undelivered_settings import KEPT_APPLICATION_WARNING
+from deploy.operations.lab.differences import (
+    choose_suite,
+    describe_lab_differences,
+    omit_patch_window,
+)
+from deploy.operations.lab.memory_limit import validate_lab_has_room
+from deploy.operations.lab.rollout import (
+    describe_rollout_failure,
+    follow_rollout,
+    is_rollout_complete,
+)
+from deploy.release.application import build_application_files
+from deploy.release.edit import (
+    build_agent,
+    build_first_release,
+    build_next_release,
+    drop_expired_directives,
+    find_release_changes,
+    set_agent_and_addresses,
+)
+from deploy.release.publish import (
+    DirectorySite,
+    cache_release,
+    fetch_and_cache_release,
+    load_cached_release,
+    publish_release,
+)
+from deploy.release.published_secrets import compare_applications, review_secrets
+from deploy.release.signing import (
+    ensure_generated_key,
+    find_signing_key,
+    format_allowed_signers,
+    read_public_key,
+)
+from deploy.status.cluster_view import poll_cluster_views
+from deploy.status.fetch import load_cluster_endpoints
+from deploy.util.checkout import CHECKOUT_DIR, DEFAULT_NODES_FILE
+from deploy.util.files import format_json
+from deploy.util.programs import require_program
+
+BOOT_TIMEOUT_SECONDS = 120.0
+VM_BOOT_TIMEOUT_SECONDS = 600.0  # A VM boots in about 40 s on an idle host.
+MAX_WAIT_SECONDS = 3600
+
+NETWORK_STEP = "Creating the network"
+SERVICES_STEP = "Starting the load balancer, release web site and metadata service"
+
+TERMINATION_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP")
+
+LIVE_SETTINGS = tuple(
+    name
+    for name in list_shared_settings(Delivery.AT_ONCE, Delivery.ROLLOUT)
+    if name != "peer_address"
+)
+"""The settings, besides `setup`, that `lab up` can change in a running lab.
+
+The lab's firewall rules depend on `peer_address`, and are created only once.
+"""
+
+UNSAVED_SETTINGS = ("image", "notify", "patch_window", "secrets", "service", "witness_size")
+"""The settings that `lab up` reads, but does not save in the lab's settings.json."""
+
+console = create_plain_console()
+
+
+def resolve_lab_config(config: Path | None = None, **options: Any) -> Lab:
+    """Return the lab configuration that `lab up` should apply.
+
+    The command-line `options` take precedence over the file `config`, then the running lab, then
+    the checkout's defaults. An option that is None or an empty tuple was not given. Raises
+    `CommandError` if a lab is running and the change would require reinstalling its nodes.
+    """
+    existing = load_running_lab()
+    given = read_cluster_toml(config) if config else {}
+    given |= {name: value for name, value in options.items() if value not in (None, ())}
+    plan = _resolve_plan(given, existing)
+
+    overrides = {name: given[name] for name in VARIANT_OPTIONS if name in given}
+    if "image" in given and not existing:
+        overrides.setdefault("suite", choose_suite(given["image"]))
+    if "machines" in overrides:
+        overrides["machines"] = frozenset(overrides["machines"])
+    unsaved = {name: given[name] for name in UNSAVED_SETTINGS if name in given}
+    # Settings that were not given explicitly keep their values from the latest release.
+    settings = replace(plan.settings, explicit_names=frozenset(given), **unsaved)
+    validate_given_settings(settings, unsaved.keys() - {"service"}, config)
+    secrets = settings.secrets
+    if "setup" in given or "demo" in given or secrets:
+        application = replace(settings, setup=given.get("setup", ()))
+        overrides["setup"] = load_setup_files(application, with_demo="demo" in given)
+        release = load_cached_release(LAB_STATE_DIR) if existing else None
+        for message in review_secrets(application, release, LAB_STATE_DIR / "cluster.key"):
+            console.print(message)
+    elif config and existing and existing.setup:
+        console.print(KEPT_APPLICATION_WARNING)
+    base = existing or Lab(plan)
+    lab = replace(base, plan=plan, checkout=CHECKOUT_DIR, **keys_to_attributes(Lab, overrides))
+
+    validate_lab_options(lab, settings)
+    if not existing:
+        require_programs_for_new_lab(lab, settings)
+    if existing and lab != apply_live_settings(existing, lab):
+        raise CommandError(
+            f"A lab with different settings is already running ({existing}; started from"
+            f" {existing.checkout}). Run `lab down` first."
+        )
+    for message in describe_lab_differences(settings, lab.suite):
+        console.print(message)
+    for message in review_service(settings.service, [cloud_services.get_load_balancer_ip(plan)]):
+        console.print(message)
+    return replace(lab, plan=replace(plan, settings=settings))
+
+
+def validate_lab_options(lab: Lab, settings: Settings) -> None:
+    """Raise `CommandError` if an option of `lab up` does not fit the cluster's settings."""
+    if settings.secrets and lab.commit:
+        raise CommandError(
+            "The `secrets` setting cannot be combined with --commit, because the agent of an older"
+            " commit may not support secrets. Start the lab without secrets, run `publish` to"
+            " update the agent, and then add the secrets with `publish --config`."
+        )
+    if settings.service and (lab.commit or lab.bare):
+        raise settings.service.config.make_error(
+            "[service] cannot be combined with --commit or --bare, because those nodes lack the"
+            " current agent. Start the lab without --config, and use `publish --config` later.",
+            "service",
+        )
+    # The operator has named these nodes to be VMs. `get_node` rejects a name that does not exist.
+    for name in lab.machines:
+        lab.get_node(name)
+
+
+def require_programs_for_new_lab(lab: Lab, settings: Settings) -> None:
+    """Raise `CommandError` if a program is missing that only some labs need."""
+    if lab.bare:
+        return
+    if lab.commit:
+        require_program("git")
+    elif lab.setup or settings.notify:
+        require_program("openssl")
+
+
+def _resolve_plan(given: Mapping[str, Any], existing: Lab | None) -> Plan:
+    """Return a cluster plan in which the `given` settings override those of the running lab."""
+    nodes: tuple[Node, ...]
+    if "nodes" in given:
+        nodes = ()  # The plan creates the requested number of new nodes.
+    elif existing:
+        nodes = existing.plan.nodes
+    else:
+        nodes = read_nodes(DEFAULT_NODES_FILE)
+    settings = {}
+    if existing:
+        settings = get_lab_settings(existing.plan)
+        new_period = given.get("period_seconds")
+        if new_period and new_period != settings["period_seconds"]:
+            del settings["look_seconds"]  # Its default depends on the period.
+    settings |= {name: given[name] for name in ("nodes", *LAB_SETTINGS) if name in given}
+    return build_lab_plan(nodes, **settings)
+
+
+def apply_live_settings(existing: Lab, requested: Lab) -> Lab:
+    """Return `existing` with those settings from `requested` that can change while it runs."""
+    if existing.demo or existing.bare or existing.commit:
+        return existing  # `lab up` publishes no changed settings to these kinds of lab.
+    changed = {name: getattr(requested.plan.settings, name) for name in LIVE_SETTINGS}
+    settings = replace(existing.plan.settings, **changed)
+    return replace(existing, plan=replace(existing.plan, settings=settings), setup=requested.setup)
+
+
+def load_setup_files(settings: Settings, *, with_demo: bool) -> SetupFiles:
+    """Return the application files to install: the demo's, or those that the settings name."""
+    if (settings.has_application or settings.secrets) and with_demo:
+        raise CommandError(
+            "--demo installs its own service, so it cannot be combined with --setup or"
+            " --secrets, or with [service]."
+        )
+    if with_demo:
+        return demo.build_setup_files()
+    return build_application_files(settings, console.print)
+
+
+def provide_packages(lab: Lab, names: Sequence[str]) -> None:
+    """Download packages unless they are cached, and offer them to the lab's nodes."""
+    if names and not packages.get_cache_path(lab.suite, names).exists():
+        with show_timed_step(f"Downloading {', '.join(names)} (first run only)"):
+            packages.ensure_downloaded(lab.suite, names)
+    packages.add_to_repository(lab.suite, names)
+    for member in lab.plan.nodes:
+        guest = node.get_container(member)
+        if member.name not in lab.machines and guest.is_running:
+            packages.configure_apt(guest.root)
+
+
+def provide_service_packages(lab: Lab, service: Service) -> None:
+    """Offer the packages of a `[service]` table to the lab's nodes, or raise `CommandError`."""
+    try:
+        provide_packages(lab, service.packages)
+    except CommandError as error:
+        raise service.config.make_error(str(error), "packages") from error
+
+
+def bring_up_lab(lab: Lab) -> None:
+    """Create any missing images, network, services and nodes of the lab, and wait for the boot."""
+    network.validate_addresses_unused(lab.plan)
+    ensure_boot_images(lab.suite, machines=bool(lab.machines))
+    mount_lab_memory()
+    shutdown.start_shutdown_unit()
+    if "setup" in lab.plan.settings.explicit_names:
+        # The state directory and the web site each get a copy. Plain setup files get a public one.
+        saved_copies = 2 if lab.plan.settings.service else 3
+        validate_lab_has_room(lab.setup, len(lab.plan.nodes), saved_copies=saved_copies)
+    if lab.packages:
+        provide_packages(lab, lab.packages)
+    if lab.plan.settings.service:
+        provide_service_packages(lab, lab.plan.settings.service)
+    save_lab(lab)
+    ensure_generated_key(LAB_STATE_DIR)
+    with show_timed_step(NETWORK_STEP):
+        ensure_network(lab)
+        disk.ensure_shared_disk(lab)
+    with show_timed_step(SERVICES_STEP):
+        user_data_by_node = prepare_user_data(lab)
+        cloud_services.start_services(
+            lab.checkout, lab.plan, rootfs.get_cache_path(lab.suite), packages.CACHE_BIND_OPTION
+        )
+        if lab.demo:
+            cloud_services.start_lab_module(
+                lab.checkout, "collector", str(cloud_services.COLLECTOR_LOG)
+            )
+        cloud_services.wait_for_services(lab.demo)
+    with show_timed_step(describe_boot_step(find_stopped_nodes(lab))):
+        boot_nodes(lab, user_data_by_node)
+    save_endpoints(lab)
+
+
+def ensure_boot_images(suite: str, *, machines: bool) -> None:
+    """Build the suite's root file system, and the VM image if `machines` is set, unless cached."""
+    if machines:
+        qemu.require_vm_support()
+    if not rootfs.get_cache_path(suite).exists():
+        with show_timed_step(f"Building the {suite} node image (first run only)"):
+            rootfs.ensure_built(suite)
+    if machines and not vm_image.get_cache_path(suite).exists():
+        with show_timed_step("Building the VM boot image (first run only)"):
+            vm_image.ensure_built(suite)
+
+
+def publish_lab_release(lab: Lab) -> Release:
+    """Publish the checkout's agent and the lab's settings as a signed release, and return it.
+
+    The lab has its own signing key. Changes made by other commands, such as the node order and
+    drained nodes, are carried over from the previous release.
+    """
+    site = DirectorySite(cloud_services.LAB_SITE_DIR)
+    key = find_signing_key("", LAB_STATE_DIR)
+    now = time.time()
+    previous = fetch_and_cache_release(site, LAB_STATE_DIR, key)
+    signers = format_allowed_signers([read_public_key(key)])
+    settings = omit_patch_window(lab.plan.settings)
+    nodes = build_nodes_info(lab.plan)
+
+    release = build_first_release(settings, nodes, build_agent(), signers, cluster=LAB_CLUSTER_NAME)
+    if previous:
+        release = set_agent_and_addresses(previous.release, nodes, now)
+    names = settings.explicit_names & {*LIVE_SETTINGS, "notify", "setup"}
+    settings = replace(settings, explicit_names=names)
+    draft = build_next_release(release, settings, lab.setup, LAB_STATE_DIR / "cluster.key")
+    release = draft.release
+    if previous:
+        current = drop_expired_directives(previous.release, now)
+        for name, change in find_release_changes(current, release).items():
+            if name in list_settings(Delivery.AT_ONCE):
+                console.print(f"Changing a setting on all nodes at once: {change}")
+            else:
+                console.print(f"Rolling out a change to one node at a time: {change}")
+        for change in compare_applications(current, release, LAB_STATE_DIR / "cluster.key").lines:
+            console.print(change)
+
+    files = draft.encrypt_files(LAB_STATE_DIR / "cluster.key")
+    published = publish_release(
+        site, previous, release, key=key, now=now, code=build_agent(), files=files
+    )
+    cache_release(LAB_STATE_DIR, published.after)
+    return published.after.release
+
+
+def ensure_network(lab: Lab) -> None:
+    """Create the missing parts of the lab's network.
+
+    Processes whose network namespace has disappeared are killed, so that they are started afresh.
+    """
+    plan = lab.plan
+    existing = network.list_namespaces()
+    if network.FABRIC_NAMESPACE not in existing:
+        container.stop_all_containers()
+        network.remove_network()
+        existing = []
+        network.create_fabric(plan)
+    for member in plan.nodes:
+        if network.get_namespace_name(member) not in existing:
+            process.kill_cgroup(member.name)
+            network.create_node_network(plan, member, is_vm=member.name in lab.machines)
+            if lab.round_trip_ms:
+                network.add_latency(member, lab.round_trip_ms)
+            if PROXIED in lab.get_customizations(member.name):
+                network.require_proxy(member)
+
+
+def prepare_user_data(lab: Lab) -> dict[str, str]:
+    """Fill the lab's web site, and return each node's cloud-init user data by node name."""
+    if lab.bare:
+        nodes = format_json(build_nodes_info(lab.plan)).encode()
+        DirectorySite(cloud_services.LAB_SITE_DIR).write("bootstrap/nodes_info.json", nodes)
+        return dict.fromkeys((member.name for member in lab.plan.nodes), "#cloud-config\n{}\n")
+    if lab.commit:
+        return old_release.ensure_user_data(lab)
+    release = publish_lab_release(lab)
+    key = (LAB_STATE_DIR / "cluster.key").read_text(encoding="utf-8").strip()
+    return {
+        member.name: render_user_data(
+            member.name,
+            build_nodes_info(lab.plan),
+            replace(lab.plan.settings, name=LAB_CLUSTER_NAME),
+            bootstrap_url=BOOTSTRAP_URL,
+            cluster_key=key,
+            allowed_signers=release.allowed_signers,
+            setup=lab.setup,
+        )
+        for member in lab.plan.nodes
+    }
+
+
+def find_stopped_nodes(lab: Lab) -> list[Node]:
+    """Return the lab's nodes that are powered off or have not been created yet."""
+    return [member for member in lab.plan.nodes if not node.get_container(member).is_running]
+
+
+def describe_boot_step(stopped_nodes: Sequence[Node]) -> str:
+    """Return the title of the step in which `lab up` boots the nodes that are not running."""
+    if not stopped_nodes:
+        return "Checking the running nodes"
+    if len(stopped_nodes) == 1:
+        return f"Booting {stopped_nodes[0].name}"
+    return f"Booting {len(stopped_nodes)} nodes"
+
+
+def boot_nodes(lab: Lab, user_data_by_node: Mapping[str, str]) -> None:
+    """Install and boot, in parallel, all nodes that are not running, and wait for them."""
+    for name, content in find_public_setup_files(user_data_by_node.values(), lab.setup).items():
+        DirectorySite(cloud_services.LAB_SITE_DIR).write(name, content)
+    stopped_nodes = find_stopped_nodes(lab)
+    for member in lab.plan.nodes:
+        user_data = user_data_by_node[member.name]
+        customizations = lab.get_customizations(member.name)
+        if member.name in lab.machines:
+            node.install_vm(
+                member, lab.plan, vm_image.get_cache_path(lab.suite), user_data, customizations
+            )
+        else:
+            node.install_container(
+                member, rootfs.get_cache_path(lab.suite), user_data, customizations, lab.plan.nodes
+            )
+        node.power_on(member)
+    wait_for_boot(lab.plan.nodes, powered_on=stopped_nodes)
+
+
+def wait_for_boot(nodes: Iterable[Node], powered_on: Sequence[Node]) -> None:
+    """Wait until the nodes have booted, and print the failed units of those just `powered_on`.
+
+    A failed unit is not an error.
+    """
+    started_at = time.monotonic()
+    # VMs come last, because the containers' shorter timeout would expire while waiting for a VM.
+    for member in sorted(nodes, key=_is_vm):
+        timeout_seconds = VM_BOOT_TIMEOUT_SECONDS if _is_vm(member) else BOOT_TIMEOUT_SECONDS
+        failed_units = node.wait_until_booted(member, started_at + timeout_seconds)
+        if failed_units and member in powered_on:
+            # Each line of `systemctl --failed` begins with the unit's name.
+            names = ", ".join(line.split()[0] for line in failed_units.splitlines())
+            console.print(f"{member.name} has booted, but these systemd units failed: {names}")
+
+
+def _is_vm(member: Node) -> bool:
+    return qemu.is_vm(node.get_container(member))
+
+
+def wait_for_application(lab: Lab) -> bool:
+    """Wait for the `--setup` application to be rolled out, and print the result.
+
+    Returns whether all nodes that are not drained have it and clients are served. Returns True at
+    once if `lab up` does not roll out an application in this lab.
+    """
+    if not lab.setup or lab.demo or lab.bare or lab.commit:
+        return True
+    release = load_cached_release(LAB_STATE_DIR)
+    application = release.application if release else None
+    version = application.version if application else None
+    console.print(f"Waiting for all nodes to install version {version} of your service.")
+    started_at = time.monotonic()
+    views = poll_cluster_views(load_cluster_endpoints(LAB_STATE_DIR), MAX_WAIT_SECONDS)
+    with create_progress_display(console) as progress:
+        progress.add_task("Installing your service", total=None)
+        view = follow_rollout(views, version, console.print)
+    if not is_rollout_complete(view, version):
+        for line in describe_rollout_failure(view, version):
+            console.print(line)
+        return False
+    elapsed_seconds = time.monotonic() - started_at
+    console.print(f"Your service was installed on all nodes in {elapsed_seconds:.1f} s.")
+    console.print(view.summary)
+    if release and (failback := describe_imminent_failback(view, release)):
+        console.print(f"{failback}.")
+    for line in describe_client_addresses(lab.plan, lab.get_node(str(view.active))):
+        console.print(line)
+    return True
+
+
+def describe_client_addresses(plan: Plan, active: Node) -> Iterator[str]:
+    """Yield a sentence on where clients reach the service, for each protocol that it uses."""
+
+    def format_addresses(ip: str | None, protocol: str) -> str:
+        numbers = [port.number for port in plan.ports if port.protocol == protocol]
+        return ", ".join(f"{ip}:{ports}" for ports in format_number_ranges(numbers))
+
+    if addresses := format_addresses(cloud_services.get_load_balancer_ip(plan), "Tcp"):
+        yield f"Clients can reach your service at {addresses}."
+    node_ip = active.private_ip if plan.settings.frontend == "internal" else active.public_ip
+    if addresses := format_addresses(node_ip, "Udp"):
+        yield f"UDP clients must use the active node's own address, which is now {addresses}."
+
+
+def set_node_power(name: str, *, is_on: bool) -> None:
+    """Power a lab node off, or power it on and wait until it has booted."""
+    with lock_running_lab() as lab:
+        if is_on:
+            member = lab.get_node(name)
+            node.power_on(member)
+            wait_for_boot([member], powered_on=[member])
+        else:
+            node.power_off(lab.get_node(name))
+
+
+def tear_down_lab() -> None:
+    """Remove the lab's processes, network and files, even if it was only partly created."""
+    container.stop_all_containers()
+    shutdown.stop_shutdown_unit()
+    network.remove_network()
+    unmount_and_remove(LAB_STATE_DIR)
+    if LAB_STATE_DIR.parent.exists():
+        LAB_STATE_DIR.parent.rmdir()
+
+
+@contextmanager
+def lock_running_lab() -> Iterator[Lab]:
+    """Yield the running lab while holding the lock that keeps other commands from changing it."""
+    with lock_lab():
+        yield require_lab()
+
+
+@contextmanager
+def show_timed_step(description: str) -> Iterator[None]:
+    """Show a progress indicator while the block runs, and then print how long it took."""
+    started_at = time.monotonic()
+    with create_progress_display(console) as progress:
+        progress.add_task(description, total=None)
+        yield
+    console.print(f"{description}: done in {time.monotonic() - started_at:.1f} s")
+
+
+@contextmanager
+def handle_termination_signals(handler: Any) -> Iterator[None]:
+    """Temporarily install `handler` for SIGINT, SIGTERM and SIGHUP, except for ignored ones."""
+    available = [getattr(signal, name) for name in TERMINATION_SIGNALS if hasattr(signal, name)]
+    previous_handlers = {}
+    for number in available:
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            previous_handlers[number] = signal.signal(number, handler)
+    try:
+        yield
+    finally:
+        for number, previous_handler in previous_handlers.items():
+            signal.signal(number, previous_handler)

@@ -1,0 +1,1 @@
+"""Run commands on the nodes, and read their journals."""

@@ -1,0 +1,1 @@
+"""Carry out `init`, which creates the files of a new project."""

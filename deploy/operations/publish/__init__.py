@@ -1,0 +1,1 @@
+"""Carry out `publish`, `join` and `user-data`."""

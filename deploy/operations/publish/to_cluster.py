@@ -1,0 +1,482 @@
+"""Publish a release with this checkout's agent, and with new settings or application files."""
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+import click
+
+from agent import ConfigError, __version__
+from agent.config.release import Release
+from agent.config.timing import BASE_TIMING_SETTINGS
+from agent.util.json_codec import values_by_key
+from deploy import CommandError
+from deploy.cluster.nodes_info import NodesInfo, read_nodes_info
+from deploy.cluster.service_warnings import get_balancer_address, review_service
+from deploy.cluster.settings import (
+    SETTINGS_FILE,
+    Settings,
+    load_settings,
+    read_cluster_toml,
+    validate_given_settings,
+)
+from deploy.cluster.setup_files import SetupFiles
+from deploy.lab import LAB_CLUSTER_NAME, LAB_STATE_DIR
+from deploy.lab.state import require_lab
+from deploy.operations.change.apply_release import (
+    ChangeRequest,
+    ClusterSession,
+    OperatorSession,
+    announce_and_publish,
+    require_root_for_lab,
+    wait_and_report,
+)
+from deploy.operations.change.release_site import open_release_site
+from deploy.operations.change.rollout_progress import (
+    build_rollout_request,
+    has_version_failed,
+)
+from deploy.operations.change.signing_key import resolve_signing_key
+from deploy.operations.change.undelivered_settings import describe_undelivered_settings
+from deploy.operations.lab.differences import describe_lab_differences, omit_patch_window
+from deploy.operations.lab.life_cycle import provide_service_packages
+from deploy.operations.lab.memory_limit import validate_lab_has_room
+from deploy.operations.publish.strict import (
+    StrictPublisher,
+    make_refusal,
+    validate_agent_is_kept,
+    wait_for_nodes,
+)
+from deploy.release.application import build_application_files
+from deploy.release.edit import (
+    AGENT_UPDATE_FIRST_HINT,
+    ReleaseDraft,
+    build_agent,
+    build_first_release,
+    build_next_release,
+    describe_release_changes,
+    set_agent_and_addresses,
+    set_node_order,
+)
+from deploy.release.key_evidence import contradicts_key
+from deploy.release.publish import fetch_and_cache_release
+from deploy.release.published_secrets import compare_applications, review_secrets
+from deploy.release.service_stop import get_service_stop, identify_version, record_version_in_stop
+from deploy.release.signing import RECOVER_HINT, format_allowed_signers, read_public_key
+from deploy.state_dir import StateDir, get_state_dir
+from deploy.status.cluster_view import (
+    ClusterView,
+    fetch_cluster_view,
+    find_lagging_nodes,
+)
+from deploy.status.compat_0_5 import list_unsupported_settings
+from deploy.status.compat_0_8 import validate_agents_support_application
+from deploy.status.fetch import load_cluster_endpoints
+from deploy.util.environment import get_program_command, quote_path
+from deploy.util.files import write_json
+
+MISSING_KEY_HINT = (
+    "For a new cluster, set `name` in the settings file, and first run `user-data`, which creates"
+    " the key. If a directory has the cluster.key that your nodes got, select it with --cluster."
+    f" {RECOVER_HINT}"
+)
+MISSING_CLUSTER_KEY_WARNING = (
+    "warning: the new version was not published, because encrypting it requires the"
+    f" cluster key. The nodes keep their current version. {MISSING_KEY_HINT}"
+)
+NEW_AGENT_NOTICE = (
+    "This release also replaces the agent on the nodes with the one of this installation (version"
+    f" {__version__}). The nodes update one at a time, which can move the service to another node."
+)
+FIRST_RELEASE_REFUSAL = (
+    "The cluster has no release yet, and the first one sets the nodes' agent. Run"
+    " `active-passive publish` once without --strict."
+)
+DEFAULT_REQUEST = ChangeRequest()
+# Some settings are left out until every node has a newer agent. Such a request is never fulfilled,
+# so stop waiting as soon as the nodes have applied the release.
+AGENT_FIRST_REQUEST = ChangeRequest(
+    is_fulfilled=lambda _view, _release: False,
+    unfulfilled_message=(
+        "Part of the --config file was not applied because it requires a newer agent."
+        f" {AGENT_UPDATE_FIRST_HINT}"
+    ),
+    should_stop_waiting=lambda view, release: not find_lagging_nodes(view, release.generation),
+)
+
+
+class PreparedChange(NamedTuple):
+    """A release to publish, the files to upload with it, and the outcome to wait for."""
+
+    release: Release
+    files: Mapping[str, bytes] = {}
+    request: ChangeRequest = DEFAULT_REQUEST
+    has_unapplied_input: bool = False
+
+
+def load_validated_settings(config: Path | None, options: Mapping[str, str]) -> Settings:
+    """Load the settings for a running cluster, and raise `CommandError` for an invalid value.
+
+    Timing settings are not checked against each other here, because that needs the nodes' values.
+    """
+    settings = load_settings(config, options)
+    validate_given_settings(settings, settings.explicit_names, config)
+    return settings
+
+
+def record_published_nodes(state: StateDir, nodes_info: Path | None) -> None:
+    """Make `status` and `shell` use the addresses that were published with `--nodes-info`."""
+    # The lab's file describes the lab's own network.
+    if nodes_info and state.path != LAB_STATE_DIR:
+        write_json(state.nodes_file, read_nodes_info(nodes_info), directory_mode=0o700)
+
+
+def has_cluster_key(state_dir: Path | None) -> bool:
+    """Return whether there is a state directory with a cluster key."""
+    return state_dir is not None and StateDir(state_dir).read_key() is not None
+
+
+def lacks_key_for_application(settings: Settings, state_dir: Path | None) -> bool:
+    """Return whether the settings describe an application that this computer cannot encrypt."""
+    is_wanted = "setup" in settings.explicit_names and settings.has_application
+    return is_wanted and not has_cluster_key(state_dir)
+
+
+def format_key_advice(state: StateDir) -> str:
+    """Return what to do about a cluster key that the nodes may lack."""
+    option = "" if state.endpoints_file.exists() else " --load-balancer ADDRESS"
+    return (
+        f"If your nodes got this key, run `publish` with --cluster {quote_path(state.path)}."
+        f" Otherwise, get their key with `active-passive recover ADDRESS{option}`."
+    )
+
+
+def describe_wrong_key(release: Release, settings: Settings, state: StateDir) -> str:
+    """Return a message if the settings would be encrypted with another key than the release was."""
+    has_application = "setup" in settings.explicit_names and settings.has_application
+    if not (has_application or settings.notify) or not contradicts_key(release, state.key_file):
+        return ""
+    advice = RECOVER_HINT if release.key_fingerprint else format_key_advice(state)
+    return f"{state.key_file} is not the cluster key of release {release.generation}. {advice}"
+
+
+def apply_config_file(
+    release: Release,
+    config: Path,
+    settings: Settings,
+    state_dir: Path | None,
+    deferred_settings: Iterable[str] = (),
+    *,
+    is_quiet: bool = False,
+) -> ReleaseDraft:
+    """Return a draft of the next release with the `settings` that were loaded from `config`.
+
+    The release is unchanged if the file is missing or names another cluster. `deferred_settings`
+    are left out, because the agents on the nodes do not support them yet. `is_quiet` omits the
+    messages about secret files and `[service]`.
+    """
+    if settings.name != release.cluster or not config.exists():
+        return ReleaseDraft(release, {}, "")
+    has_key = has_cluster_key(state_dir)
+    if "notify" in settings.explicit_names and not has_key:
+        raise CommandError(
+            "The cluster key is required to encrypt the `notify` setting. " + MISSING_KEY_HINT
+        )
+    if settings.secrets and not has_key:
+        raise CommandError(
+            "The cluster key is required to encrypt the files in the `secrets` setting. "
+            + MISSING_KEY_HINT
+        )
+    if lacks_key_for_application(settings, state_dir):
+        settings = replace(settings, explicit_names=settings.explicit_names - {"setup"})
+        click.echo(MISSING_CLUSTER_KEY_WARNING, err=True)
+    setup_files: SetupFiles = {}
+    messages: list[str] = []
+    if "setup" in settings.explicit_names or settings.secrets:
+        setup_files = build_application_files(settings, messages.append)
+    state = StateDir(state_dir or Path())
+    key_file = state.key_file
+    if not is_quiet:
+        messages += review_secrets(settings, release, key_file)
+        balancer = get_balancer_address(state.read_endpoints_or_empty())
+        for message in (*messages, *review_service(settings.service, [balancer])):
+            click.echo(message, err=True)
+    try:
+        return build_next_release(release, settings, setup_files, key_file, deferred_settings)
+    except ConfigError as error:
+        raise CommandError(f"{config}: {error}") from error
+
+
+def publish_to_cluster(
+    session: ClusterSession,
+    nodes_info: Path | None,
+    config: Path | None,
+    *,
+    installed: bool,
+    is_key_trusted: bool = True,
+    is_strict: bool = False,
+) -> None:
+    """Publish a release to the cluster's web site, wait for the nodes to apply it, and exit.
+
+    Only with `is_key_trusted` may the cluster key replace files that it cannot decrypt.
+    """
+    state = StateDir(session.state_dir)
+    require_root_for_lab(session.state_dir)
+    with open_release_site(session.state_dir) as site:
+        key = resolve_signing_key(session.signing_key, session.state_dir)
+        previous = fetch_and_cache_release(site, session.state_dir, key)
+        strict_publisher = None
+        if previous is None:
+            if is_strict:
+                raise make_refusal(FIRST_RELEASE_REFUSAL)
+            release = prepare_first_release_for_running_nodes(state, nodes_info, config, key)
+            change = PreparedChange(release)
+        else:
+            release = prepare_agent_update(
+                session, previous.release, nodes_info, is_strict=is_strict
+            )
+            if config and not is_key_trusted:
+                settings = load_validated_settings(config, {"name": release.cluster})
+                if problem := describe_wrong_key(release, settings, state):
+                    raise CommandError(problem)
+            if is_strict:
+                wait_for_nodes(session)
+            change = prepare_change(
+                session, release, config, installed=installed, is_strict=is_strict
+            )
+            if is_strict:
+                strict_publisher = StrictPublisher(session)
+                strict_publisher.validate_rollout_can_begin(previous, change.release)
+        release, files, request, has_unapplied_input = change
+        publication = announce_and_publish(
+            session,
+            site,
+            previous,
+            release,
+            key=key,
+            code=build_agent(),
+            files=files,
+            folder=session.state_dir,
+            has_unapplied_input=has_unapplied_input,
+        )
+    record_published_nodes(state, nodes_info)
+    if strict_publisher:
+        strict_publisher.wait_and_report(publication)
+        return
+    # Without a stop, the nodes go on by themselves even if this computer cannot watch them.
+    stop = get_service_stop(release)
+    is_new_version = previous and identify_version(previous.release) != identify_version(release)
+    awaits_start = bool(is_new_version and stop and stop.version)
+    wait_and_report(session, publication, request, unreachable_exit_code=int(awaits_start))
+
+
+def validate_config_fits_cluster(config: Path, cluster: str, state_dir: Path | None = None) -> None:
+    """Raise `CommandError` if a settings file is meant for another cluster.
+
+    A file without a name fits any cluster, and the lab accepts the file of any cluster. The name
+    does not identify the lab, because a real cluster may be named `lab` too.
+    """
+    name = read_cluster_toml(config).get("name", cluster)
+    # Versions up to 0.14.2 named some clusters `lab` in their first release by mistake.
+    is_misnamed = cluster == LAB_CLUSTER_NAME and state_dir is not None and state_dir.name == name
+    if name != cluster and state_dir != LAB_STATE_DIR and not is_misnamed:
+        raise CommandError(
+            f"{config} is for cluster {name}, but the selected cluster is {cluster}. Use another"
+            " file, or select another cluster with --cluster."
+        )
+
+
+def prepare_change(
+    session: ClusterSession,
+    release: Release,
+    config: Path | None,
+    *,
+    installed: bool,
+    is_strict: bool,
+) -> PreparedChange:
+    """Apply the `--config` file to a release, or else point out what `./cluster.toml` changes."""
+    if config:
+        return prepare_config_change(
+            session, release, config, installed=installed, is_strict=is_strict
+        )
+    if drift := describe_config_drift(session, release):
+        if is_strict:
+            raise make_refusal(drift)
+        session.echo(drift)
+    return PreparedChange(release)
+
+
+def prepare_config_change(
+    session: ClusterSession, release: Release, config: Path, *, installed: bool, is_strict: bool
+) -> PreparedChange:
+    """Apply a `--config` file to a release, and return what to publish and what to wait for.
+
+    `installed` means that the operator has already installed the application on the nodes. With
+    `is_strict`, raise `CommandError` instead of leaving out the version or postponing a setting.
+    """
+    settings = load_validated_settings(config, {"name": release.cluster})
+    is_lab = session.state_dir == LAB_STATE_DIR
+    validate_config_fits_cluster(config, release.cluster, session.state_dir)
+    if is_strict and lacks_key_for_application(settings, session.state_dir):
+        raise make_refusal(
+            f"Encrypting the version requires {StateDir(session.state_dir).key_file}, which is"
+            " missing. Copy the whole state directory from an operator's computer."
+        )
+    warnings = list(describe_undelivered_settings(settings, release, StateDir(session.state_dir)))
+    for warning in warnings:
+        click.echo(warning, err=True)
+    if is_lab:
+        settings = adapt_settings_to_lab(settings)
+
+    view = fetch_cluster_view(load_cluster_endpoints(session.state_dir))
+    if installed:
+        validate_setup_may_be_skipped(settings)
+    validate_agents_support_application(view, settings)
+    draft = apply_config_file(
+        release, config, settings, session.state_dir, list_unsupported_settings(view)
+    )
+    release = draft.release
+    deferred = draft.deferred_changes
+    if deferred and is_strict:
+        raise make_refusal(
+            f"These changes require a newer agent on the nodes: {deferred}."
+            f" {AGENT_UPDATE_FIRST_HINT}"
+        )
+    files = draft.encrypt_files(StateDir(session.state_dir).key_file)
+    if settings.service and is_lab:
+        validate_lab_has_room(draft.setup, len(release.nodes), saved_copies=1)
+        provide_service_packages(require_lab(), settings.service)
+    has_setup = files or (deferred and settings.has_application)
+    if installed and not has_setup:
+        raise CommandError(
+            f"--installed skips the setup script, but {config} names no such script."
+            " Add the script to the `setup` setting, or omit --installed."
+        )
+    if files:
+        release = request_rollout(release, view, installed=installed)
+
+    if deferred:
+        return PreparedChange(release, files, AGENT_FIRST_REQUEST, has_unapplied_input=True)
+    request = build_rollout_request(session, release) if files else DEFAULT_REQUEST
+    has_unapplied_input = bool(warnings) or lacks_key_for_application(settings, session.state_dir)
+    return PreparedChange(release, files, request, has_unapplied_input)
+
+
+def request_rollout(release: Release, view: ClusterView, *, installed: bool) -> Release:
+    """Return the release that makes the nodes install its version, even one that has failed."""
+    application = release.application
+    if application is None:
+        return release
+    if installed:
+        application = application._replace(is_preinstalled=True)
+    if any(has_version_failed(node, application) for node in view.nodes):
+        # A new publication number makes the nodes retry a version that has failed.
+        application = application._replace(publication=application.publication + 1)
+    changed = release._replace(application=application)
+    is_everywhere = all(node.application == application.version for node in view.nodes)
+    return record_version_in_stop(release, changed, is_requested=not is_everywhere)
+
+
+def adapt_settings_to_lab(settings: Settings) -> Settings:
+    """Return the settings to publish to the running lab, and print what works differently there."""
+    for message in describe_lab_differences(settings, require_lab().suite):
+        click.echo(message, err=True)
+    return omit_patch_window(settings)
+
+
+def validate_setup_may_be_skipped(settings: Settings) -> None:
+    """Raise `CommandError` if `--installed` would skip work that the operator cannot have done."""
+    if settings.secrets:
+        raise CommandError(
+            "--installed cannot be used with the `secrets` setting, because the nodes install"
+            " secrets only when they set up a version. Publish without --installed."
+        )
+    if settings.service:
+        raise CommandError(
+            "--installed cannot be used with [service], because the nodes would neither share its"
+            " directories nor tie its units to the active node. Publish without --installed."
+        )
+
+
+def describe_config_drift(session: ClusterSession, release: Release) -> str | None:
+    """Return how `./cluster.toml` differs from the cluster's settings, or None if it does not."""
+    # The file may refer to setup files that exist only on another computer.
+    with suppress(CommandError):
+        if not SETTINGS_FILE.exists():
+            return None
+        settings = load_validated_settings(SETTINGS_FILE, {})
+        draft = apply_config_file(
+            release, SETTINGS_FILE, settings, session.state_dir, is_quiet=True
+        )
+        if changes := describe_release_changes(release, draft.release):
+            key_file = StateDir(session.state_dir).key_file
+            changes += compare_applications(release, draft.release, key_file).lines
+            command = f"{get_program_command()} publish --config {SETTINGS_FILE}"
+            return (
+                f"{SETTINGS_FILE} has changes that are not applied to the cluster:"
+                f" {'; '.join(changes)}. To apply them, run `{command}`."
+            )
+    return None
+
+
+def prepare_first_release(settings: Settings, nodes: NodesInfo, cluster: str, key: Path) -> Release:
+    """Return the first release of a cluster, with `key` as the only allowed signing key."""
+    signers = format_allowed_signers([read_public_key(key)])
+    return build_first_release(settings, nodes, build_agent(), signers, cluster=cluster)
+
+
+def prepare_first_release_for_running_nodes(
+    state: StateDir, nodes_info: Path | None, config: Path | None, key: Path
+) -> Release:
+    """Return the first release for a cluster whose nodes already run without one."""
+    settings = load_validated_settings(config, {})
+    view = fetch_cluster_view(load_cluster_endpoints(state.path))
+    if any(node.release and node.release.current_generation for node in view.nodes):
+        raise CommandError(
+            "The nodes have a release, but neither the web site nor this computer has it. A first"
+            f" release would give the cluster a new ID. {RECOVER_HINT}"
+        )
+    validate_timing_matches_nodes(view, settings)
+    nodes = read_nodes_info(nodes_info or state.nodes_file)
+    return prepare_first_release(settings, nodes, find_cluster_name(state, settings), key)
+
+
+def find_cluster_name(state: StateDir, settings: Settings) -> str:
+    """Return the name of a cluster that has no release yet."""
+    if state.path == LAB_STATE_DIR:
+        return LAB_CLUSTER_NAME
+    is_named_after_cluster = state.path == get_state_dir(state.path.name).path
+    name = state.path.name if is_named_after_cluster else settings.name
+    return str(state.read_endpoints_or_empty().get("resource_group", name))
+
+
+def prepare_agent_update(
+    session: OperatorSession, release: Release, nodes_info: Path | None, *, is_strict: bool = False
+) -> Release:
+    """Return the release with this checkout's agent, and with the nodes in `nodes_info`, if any.
+
+    With `is_strict`, raise `CommandError` if that changes the agent.
+    """
+    nodes = read_nodes_info(nodes_info) if nodes_info else release.nodes
+    updated = set_agent_and_addresses(release, nodes, session.now())
+    if is_strict:
+        validate_agent_is_kept(release, updated)
+    if updated.files != release.files:
+        session.echo(NEW_AGENT_NOTICE)
+    return set_node_order(updated, tuple(nodes))
+
+
+def validate_timing_matches_nodes(view: ClusterView, settings: Settings) -> None:
+    """Raise `CommandError` if a timing setting differs from the value that a node is using."""
+    for node in view.nodes:
+        for name in BASE_TIMING_SETTINGS:
+            running = values_by_key(node)[name]
+            configured = getattr(settings, name)
+            if node.is_reachable and running is not None and running != configured:
+                raise CommandError(
+                    f"The setting {name} is {configured:g}, but {node.node} is running with"
+                    f" {running:g}. A cluster's first release must use the same timing as the"
+                    f" nodes. Set {name} = {running:g} in {SETTINGS_FILE}."
+                )

@@ -1,0 +1,237 @@
+"""Write a release to the directory of the operator's own web server."""
+
+import json
+from collections.abc import Iterable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import click
+
+from agent.config.release import Release
+from deploy import CommandError
+from deploy.cluster.nodes_info import read_nodes_info
+from deploy.cluster.settings import SETTINGS_FILE, Settings
+from deploy.lab import LAB_STATE_DIR
+from deploy.operations.change.apply_release import OperatorSession, announce_and_publish
+from deploy.operations.change.undelivered_settings import describe_undelivered_settings
+from deploy.operations.publish.named_cluster import NamedCluster
+from deploy.operations.publish.site_owner import find_site_owner
+from deploy.operations.publish.to_cluster import (
+    apply_config_file,
+    describe_wrong_key,
+    lacks_key_for_application,
+    load_validated_settings,
+    prepare_agent_update,
+    prepare_first_release,
+    record_published_nodes,
+    validate_config_fits_cluster,
+)
+from deploy.release.edit import (
+    APPLICATION_SETTINGS,
+    build_agent,
+    has_service_config,
+    is_allowed_signer,
+)
+from deploy.release.publish import (
+    DirectorySite,
+    SignedRelease,
+    fetch_and_cache_release,
+    load_cached_release,
+    read_unverified_release,
+)
+from deploy.release.site_directories import find_copies, open_one_directory, open_site_directories
+from deploy.state_dir import StateDir, get_state_dir
+
+WITHHELD_APPLICATION_WARNING = (
+    f"warning: the service in {SETTINGS_FILE} was not published, because the cluster's release has"
+    f" no service yet. To publish the service, add --config {SETTINGS_FILE}."
+)
+
+
+def publish_to_directory(
+    session: OperatorSession,
+    site: DirectorySite,
+    state_dir: Path | None,
+    nodes_info: Path | None,
+    config: Path | None,
+    *,
+    with_application: bool = True,
+    is_join: bool = False,
+) -> Release:
+    """Write a release to a web server's directory and return it, without waiting for the nodes.
+
+    Without `state_dir`, the cluster is the one that the settings name. `is_join` has three effects:
+
+    - The release goes to all of the cluster's directories, including the state's empty `site`.
+    - The cluster key is compared with the release even if `state_dir` is given.
+    - A key that does not fit is always an error, because the scripts of `join` contain it.
+    """
+    settings = load_validated_settings(config, {})
+    if not with_application:
+        settings = omit_application(settings, ["setup"])
+    try:
+        cluster = open_cluster_for_site(settings, config, state_dir, site, nodes_info)
+        state = cluster.state
+        folder = state.path if state else None
+        key = cluster.find_signing_key(session.signing_key)
+        warn = partial(click.echo, err=True)
+        if state and is_join:
+            destination = open_site_directories(state, warn, create_missing=True)
+        else:
+            destination = open_one_directory(state, site, warn)
+        previous = fetch_and_cache_release(destination, folder, key)
+        release, settings, warnings = prepare_release(
+            session, cluster, site, previous, nodes_info=nodes_info, key=key
+        )
+        key_dir = folder
+        is_found_by_name = is_join or not state_dir
+        if state and is_found_by_name and (problem := describe_wrong_key(release, settings, state)):
+            if is_join or release.key_fingerprint:
+                raise CommandError(problem)
+            warnings.append(f"warning: {problem}")
+            key_dir = None
+        for warning in warnings:
+            click.echo(warning, err=True)
+        draft = apply_config_file(release, config or SETTINGS_FILE, settings, key_dir)
+        publication = announce_and_publish(
+            session,
+            destination,
+            previous,
+            draft.release,
+            key=key,
+            code=build_agent(),
+            files=draft.encrypt_files(StateDir(key_dir or Path()).key_file),
+            folder=folder,
+            has_unapplied_input=bool(warnings) or lacks_key_for_application(settings, key_dir),
+        )
+    except OSError as error:
+        raise CommandError(f"Could not write the release to {site.location}: {error}.") from error
+    release = publication.after.release
+    if state:
+        record_publication(state, site, release, key)
+        record_published_nodes(state, nodes_info)
+    if session.as_json:
+        click.echo(json.dumps({"cluster": release.cluster, "generation": release.generation}))
+    return release
+
+
+def open_cluster_for_site(
+    settings: Settings,
+    config: Path | None,
+    state_dir: Path | None,
+    site: DirectorySite,
+    nodes_info: Path | None,
+) -> NamedCluster:
+    """Return the cluster to publish to `site`. Its release may be the site's unverified one."""
+    served = read_unverified_release(site)
+    if state_dir:
+        state: StateDir | None = StateDir(state_dir)
+    else:
+        state = find_site_owner(settings, site, served, has_node_list=bool(nodes_info))
+    cached = load_cached_release(state.path) if state else None
+    return NamedCluster(settings, config, state, cached or served)
+
+
+def prepare_release(
+    session: OperatorSession,
+    cluster: NamedCluster,
+    site: DirectorySite,
+    previous: SignedRelease | None,
+    *,
+    nodes_info: Path | None,
+    key: Path,
+) -> tuple[Release, Settings, list[str]]:
+    """Return the next release, the settings to apply to it, and warnings about unused input."""
+    if previous:
+        if nodes_info:
+            cluster.validate_node_names(read_nodes_info(nodes_info))
+        release = prepare_agent_update(session, previous.release, nodes_info)
+        settings, warnings = select_settings_to_publish(cluster, release, site)
+    else:
+        settings = name_new_cluster(cluster)
+        nodes = cluster.find_nodes(nodes_info)
+        release = prepare_first_release(settings, nodes, settings.name, key)
+        warnings = []
+    if not nodes_info:
+        warnings.extend(cluster.describe_ignored_nodes_file(release.nodes))
+    return release, settings, warnings
+
+
+def name_new_cluster(cluster: NamedCluster) -> Settings:
+    """Return the settings for a first release, with the name that `user-data` has given the nodes.
+
+    Raise `CommandError` if the settings file has another name.
+    """
+    state = cluster.state
+    if not state or not state.key_file.exists():
+        return cluster.settings
+    name = state.path.name
+    if state.path != get_state_dir(name).path or name == cluster.settings.name:
+        return cluster.settings
+    if "name" in cluster.settings.explicit_names:
+        validate_config_fits_cluster(cluster.config or SETTINGS_FILE, name)
+    return replace(cluster.settings, name=name)
+
+
+def select_settings_to_publish(
+    cluster: NamedCluster, release: Release, site: DirectorySite
+) -> tuple[Settings, list[str]]:
+    """Return the settings that `publish --to` applies to a release, and warnings about the rest.
+
+    Raise `CommandError` if the `--config` file is for another cluster.
+    """
+    settings = cluster.settings
+    if cluster.config:
+        state_dir = cluster.state.path if cluster.state else None
+        validate_config_fits_cluster(cluster.config, release.cluster, state_dir)
+        settings = replace(settings, name=release.cluster)
+        if not cluster.state:
+            return settings, []
+        return settings, list(describe_undelivered_settings(settings, release, cluster.state))
+    if not SETTINGS_FILE.exists():
+        return settings, []
+    if settings.name != release.cluster:
+        warning = (
+            f"warning: {SETTINGS_FILE} was not applied, because it does not have name ="
+            f' "{release.cluster}". To apply a file, give it that name and use --config. If that'
+            " cluster was published by mistake and has no nodes, delete"
+            f" {site.path / 'bootstrap'} instead, and publish again."
+        )
+        return settings, [warning]
+    if has_service_config(release):
+        return settings, []
+    # Do not add an application to an existing cluster unless --config asks for it.
+    is_withheld = settings.has_application and "setup" in settings.explicit_names
+    warnings = [WITHHELD_APPLICATION_WARNING] if is_withheld else []
+    return omit_application(settings, APPLICATION_SETTINGS), warnings
+
+
+def omit_application(settings: Settings, names: Iterable[str]) -> Settings:
+    """Return the settings without the secrets, and with the named settings no longer applied."""
+    return replace(settings, explicit_names=settings.explicit_names.difference(names), secrets=())
+
+
+def record_publication(state: StateDir, site: DirectorySite, release: Release, key: Path) -> None:
+    """Save the directory and the key for later commands, and say where the release is missing."""
+    if state.path == LAB_STATE_DIR:
+        return
+    if state.storage_url:
+        state.remember_site_dir(site.path)
+        click.echo(
+            f"The nodes of cluster {state.path.name} download releases from its Azure storage"
+            f" account. Copy the files from {site.location} to that account before you make another"
+            " change to the cluster.",
+            err=True,
+        )
+        return
+    state.write_site_dir(site.path)
+    if is_allowed_signer(key, release.allowed_signers):
+        state.write_signing_key_path(key)
+    copies = find_copies(state, release)
+    if lagging := [copy.location for copy, held in copies.items() if held != release]:
+        click.echo(
+            f"If the nodes read {' or '.join(lagging)}, copy the files from {site.location} there."
+            " This is no dry run: the next command, such as `drain`, also delivers this release.",
+            err=True,
+        )

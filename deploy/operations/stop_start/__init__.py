@@ -1,0 +1,1 @@
+"""Carry out `stop` and `start`."""
