@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 
 from agent.config.installed_secrets import SECRET_NAMES_FILE
 from deploy import CommandError
-from deploy.cluster.setup_files import SetupFiles
+from deploy.cluster.setup_files import SetupFiles, convert_windows_script
 from deploy.util.files import UTF16_BOMS, expand_user_path
 
 SecretFiles = Mapping[str, bytes]
@@ -19,6 +19,9 @@ SecretFiles = Mapping[str, bytes]
 SECRET_NAME_PATTERN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._@+-]{0,99}")
 MAX_SECRETS_BYTES = 24 << 10
 """The limit for all secrets together. Encoded, they then take 44 KB of a release's 64 KB."""
+
+CONTROL_BYTE_PATTERN = re.compile(rb"[\x00-\x08\x0e-\x1f\x7f]")
+"""Matches a byte that no text has, whether it is in UTF-8 or in one of Windows' code pages."""
 
 
 def read_secret_files(paths: Iterable[str]) -> dict[str, bytes | None]:
@@ -74,13 +77,24 @@ def find_secret_encoding_problem(content: bytes) -> str:
         return "is encoded as UTF-16"
     if has_alternating_zeros and is_text(content, "utf-16-le"):
         return "is encoded as UTF-16"
-    if not is_text(content, "utf-8-sig"):
-        return ""
-    if content.startswith(codecs.BOM_UTF8):
-        return "begins with a byte-order mark"
-    if content.endswith(b"\r\n"):
-        return "ends with a Windows line ending (CR LF)"
+    if is_text(content, "utf-8-sig"):
+        if content.startswith(codecs.BOM_UTF8):
+            return "begins with a byte-order mark"
+        if content.endswith(b"\r\n"):
+            return "ends with a Windows line ending (CR LF)"
+    if b"\r\n" in content and not CONTROL_BYTE_PATTERN.search(content) and not is_pem(content):
+        return "has Windows line endings (CR LF)"
     return ""
+
+
+def is_pem(content: bytes) -> bool:
+    """Return whether a file is in the PEM format, whose readers accept any line ending.
+
+    A private key of OpenSSH looks the same, but OpenSSH refuses it with CR LF.
+    """
+    before, marker, after = content.partition(b"-----BEGIN ")
+    begins_line = not before or before.endswith(b"\n")
+    return bool(marker) and begins_line and not after.startswith(b"OPENSSH")
 
 
 def is_text(content: bytes, encoding: str) -> bool:
@@ -110,8 +124,9 @@ def add_secret_names(setup: SetupFiles, secret_paths: Iterable[str]) -> SetupFil
             " nodes install secrets together with the service. A setup script with only the"
             " line #!/bin/sh is enough."
         )
+    secret_contents = [convert_windows_script(content) for content in secrets.values() if content]
     for name, content in setup.items():
-        if content in secrets.values():
+        if content in secret_contents:
             raise CommandError(
                 f"The setup file {name} has the same content as a secret. Remove it from the"
                 " `setup` setting, because every user on a node can read the setup files."

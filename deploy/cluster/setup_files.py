@@ -12,6 +12,7 @@ import re
 import zlib
 from base64 import b64encode
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from hashlib import sha256
 from typing import Any
 
@@ -66,6 +67,7 @@ def read_setup_files(
                 " [service] table to the settings file, even an empty one. Regular files may then"
                 " have 1024 MB in all."
             )
+        content = convert_windows_script(content)
         encoding_error = find_script_encoding_error(content)
         if encoding_error:
             raise CommandError(
@@ -91,6 +93,24 @@ def find_script_encoding_error(content: bytes) -> str | None:
     if re.match(rb"#![^\n\r]*\r", content):
         return "the file has Windows line endings"
     return None
+
+
+def convert_windows_script(content: bytes) -> bytes:
+    """Undo what a Windows editor has done to a script, if Linux could not start it otherwise.
+
+    Any other file keeps its bytes, because they determine the version of the service.
+    """
+    if not find_script_encoding_error(content):
+        return content
+    script = content
+    if content.startswith(UTF16_BOMS):
+        with suppress(UnicodeDecodeError):
+            script = content.decode("utf-16").encode()
+    script = script.removeprefix(codecs.BOM_UTF8)
+    # A self-extracting script ends with an archive, which the conversion would damage.
+    if not script.startswith(b"#!") or b"\0" in script:
+        return content
+    return script.replace(b"\r\n", b"\n")
 
 
 @functools.cache

@@ -9,6 +9,7 @@ from deploy.__main__ import MAX_LINE_CHARS, truncate_line
 from deploy.cloud_init import render_user_data
 from deploy.cluster.nodes_info import read_nodes_info
 from deploy.cluster.plan import build_plan
+from deploy.cluster.secret_files import add_secret_names
 from deploy.cluster.settings import Settings, read_cluster_toml
 from deploy.cluster.setup_files import read_setup_files
 from deploy.release.signing import read_public_key, sign_data
@@ -54,15 +55,47 @@ def test_azure_tag_may_have_same_name_as_a_setting(tmp_path):
     assert read_cluster_toml(config) == {"tags": ("name=web",)}
 
 
+SCRIPT = "#!/bin/sh\necho café\n"
+
+
+@pytest.mark.parametrize(
+    ("encoding", "encoding_on_node"),
+    [("utf-8", "utf-8"), ("utf-8-sig", "utf-8"), ("utf-16", "utf-8"), ("cp1252", "cp1252")],
+)
+def test_setup_script_from_windows_editor_equals_one_with_lf(tmp_path, encoding, encoding_on_node):
+    script = tmp_path / "setup.sh"
+    script.write_text(SCRIPT, encoding=encoding, newline="\r\n")
+    assert read_setup_files([str(script)]) == {"setup.sh": SCRIPT.encode(encoding_on_node)}
+
+
+@pytest.mark.parametrize(
+    "content",
+    [b"#!/bin/sh\ncat <<END\nHELO\r\nEND\n", b"[Service]\r\n", b"\xef\xbb\xbfname;price\r\n"],
+)
+def test_setup_file_that_linux_can_use_keeps_its_bytes(tmp_path, content):
+    file = tmp_path / "file"
+    file.write_bytes(content)
+    assert read_setup_files([str(file)], has_script=False) == {"file": content}
+
+
+def test_converted_setup_script_that_is_also_a_secret_is_rejected(tmp_path):
+    script = tmp_path / "setup.sh"
+    script.write_text(SCRIPT, encoding="utf-8", newline="\r\n")
+    with raises_naming(CommandError, "setup.sh", "secret"):
+        add_secret_names(read_setup_files([str(script)]), [str(script)])
+
+
 WRONG_SCRIPTS = {
-    "Windows line ends": (b"#!/bin/sh\r\nexit 0\r\n", "Windows line endings"),
-    "a byte-order mark": (b"\xef\xbb\xbf#!/bin/sh\n", "a byte-order mark"),
-    "UTF-16": ("#!/bin/sh\n".encode("utf-16"), "UTF-16"),
+    "an archive after CR LF": (b"#!/bin/sh\r\nexit 0\r\n\x1f\x8b\0\r\n", "Windows line endings"),
+    "an archive after a mark": (b"\xef\xbb\xbf#!/bin/sh\n\x1f\x8b\0", "a byte-order mark"),
+    "CR without LF": (b"#!/bin/sh\rexit 0\r", "line endings"),
+    "UTF-16 without #!": ("exit 0\n".encode("utf-16"), "UTF-16"),
+    "truncated UTF-16": (SCRIPT.encode("utf-16")[:-1], "UTF-16"),
 }
 
 
 @pytest.mark.parametrize("case", WRONG_SCRIPTS)
-def test_setup_script_with_crlf_or_bom_is_rejected(tmp_path, case):
+def test_setup_script_that_cannot_be_converted_is_rejected(tmp_path, case):
     content, _ = WRONG_SCRIPTS[case]
     script = tmp_path / "setup.sh"
     script.write_bytes(content)

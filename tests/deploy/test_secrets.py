@@ -226,6 +226,14 @@ def test_nothing_is_published_if_kept_secret_cannot_be_decrypted(app):
     ("content", "problem"),
     [
         (b"password\r\n", "CR LF"),
+        (b"ann:first\r\nbob:second", "CR LF"),
+        (b"ann:first\r\nbob:second\n", "CR LF"),
+        ("ann:p\xe4ss\r\n".encode("cp1252"), "CR LF"),
+        (b'PASSWORD=first\r\nKEY="-----BEGIN PRIVATE KEY-----\r\nAAAA"', "CR LF"),
+        (
+            b"-----BEGIN OPENSSH PRIVATE KEY-----\r\nAAAA",
+            "CR LF",
+        ),
         ("password".encode("utf-8-sig"), "byte-order mark"),
         ("password\r\n".encode("utf-16"), "UTF-16"),
         ("password".encode("utf-16-le"), "UTF-16"),
@@ -240,4 +248,13 @@ def test_secret_from_windows_editor_is_published_unchanged_with_warning(app, con
 
 @pytest.mark.parametrize("content", [b"x", "p\xe4ss\n".encode(), b"\x80\1\r\n", b"\xff\xfe\1\0"])
 def test_plain_text_and_binary_secrets_get_no_warning(content):
+    assert find_secret_encoding_problem(content) == ""
+
+
+@pytest.mark.parametrize("heading", [b"", b"Bag Attributes\r\n    friendlyName: caf\xe9\r\n"])
+@pytest.mark.parametrize("ending", [b"", b"\n"])
+def test_pem_file_with_crlf_between_its_lines_gets_no_warning(heading, ending):
+    key = subprocess.check_output(["openssl", "genpkey", "-algorithm", "ed25519"])
+    content = heading + key.strip().replace(b"\n", b"\r\n") + ending
+    assert subprocess.check_output(["openssl", "pkey"], input=content) == key
     assert find_secret_encoding_problem(content) == ""
