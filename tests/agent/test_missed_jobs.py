@@ -136,6 +136,37 @@ def test_run_that_is_due_after_own_timer_has_started_is_not_reported(world):
     assert take_over_and_read_warning(world, now + 30) == ""
 
 
+@pytest.mark.parametrize(
+    ("timer_waited_seconds", "job_start", "is_reported"),
+    [(0, 101, False), (20, 121, False), (0, 0, True), (0, 50, True)],
+    ids=["ran", "ran after a slow start", "did not run", "ran in an earlier term"],
+)
+def test_run_that_fell_due_as_own_timer_started_is_reported_unless_it_ran_late(
+    world, timer_waited_seconds, job_start, is_reported
+):
+    now = int(loader.time.time())
+    set_timer_due(world, now + HOUR)
+    set_start_times(world, now + 30, timer_waited_seconds, job_start)
+    assert bool(take_over_and_read_warning(world, now + 30)) == is_reported
+
+
+def test_later_run_does_not_hide_one_that_was_due_before_the_promotion(world):
+    now = int(loader.time.time())
+    set_timer_due(world, now + HOUR)
+    set_start_times(world, now + 30, timer_waited_seconds=20, job_start=121)
+    assert TIMER in take_over_and_read_warning(world, now + 25)
+
+
+def set_start_times(world, promoted_at, timer_waited_seconds, job_start):
+    """Make systemd report a service that began to start at second 100 of the monotonic clock."""
+    timer_start = time.gmtime(promoted_at + timer_waited_seconds)
+    properties = world.systemd.properties
+    properties[TIMER]["InactiveExitTimestamp"] = time.strftime("%a %F %T UTC", timer_start)
+    starts = {loader.ACTIVE_TARGET: 100, TIMER: 100 + timer_waited_seconds, JOB: job_start}
+    for name, seconds in starts.items():
+        properties.setdefault(name, {})[loader.INACTIVE_EXIT] = str(seconds * 10**6)
+
+
 def test_future_job_is_not_reported_as_missed(world):
     later = int(loader.time.time()) + HOUR
     set_timer_due(world, later)
