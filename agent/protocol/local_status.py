@@ -68,6 +68,7 @@ class LocalService(NamedTuple):
     units: tuple[str, ...] = ()  # The systemd units of the service.
     enabled_units: tuple[str, ...] = ()  # The same, without those disabled while running.
     job_schedule: JobSchedule = JobSchedule()  # The runs of its jobs that are outstanding or lost.
+    good_runs: frozenset[str] = frozenset()  # The journal has just shown these units to succeed.
     start_seconds: float = 60  # How long the service may take to start.
     stop_when_unfit: bool = False  # If unfit, step down even when no other node can take over.
     delays_handover: bool = False  # The shared disk is being flushed, or a package upgraded.

@@ -97,6 +97,8 @@ def track_jobs(
     schedule = context.service.job_schedule
     if not state.has_role or schedule.term != state.term:
         return context
+    if good_runs := context.service.good_runs:
+        observation = observation._replace(service=observation.service.with_good_runs(good_runs))
     failed_runs = advance_failed_runs(schedule, context.node_name, observation)
     advanced = advance_job_schedule(schedule, observation)._replace(failed_runs=failed_runs)
     if advanced == schedule:

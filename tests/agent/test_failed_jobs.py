@@ -6,9 +6,11 @@ tests/protocol/test_failed_jobs.py follows a failure from node to node.
 import pytest
 
 from tests.agent.support import loader
+from tests.agent.support.fake_systemd import write_program
 from tests.agent.support.metrics import read_metrics
 from tests.agent.support.node_warnings import read_warnings
 from tests.agent.support.notifications import configure_webhook, list_messages, run_periods
+from tests.support.job_journal import format_journal
 from tests.support.messages import assert_names
 
 TIMER = "backup.timer"
@@ -16,6 +18,8 @@ JOB = "backup.service"
 STEP = "dump.service"
 TERM = 7
 FAILED = {"ActiveState": "failed"}
+RUNNING = {"ActiveState": "activating", "MainPID": "7"}
+REMAINS_ACTIVE = {"ActiveState": "active", loader.ACTIVE_ENTER: "200"}
 
 
 def ended(at, changed_at=None):
@@ -55,16 +59,21 @@ GOOD_RUNS = {
         loader.ACTIVE_TARGET: {loader.INACTIVE_EXIT: "300"},
     },
     "before the timer was resumed": {JOB: ended(200), TIMER: {loader.INACTIVE_EXIT: "300"}},
-    "remains active": {JOB: {"ActiveState": "active", loader.ACTIVE_ENTER: "200"}},
+    "remains active": {JOB: REMAINS_ACTIVE},
+    "remains active after exit code 143": {JOB: REMAINS_ACTIVE | {"ExecMainStatus": "143"}},
 }
 NO_GOOD_RUNS = {
     "never ran": {},
     "never ran, and systemd was reloaded": {JOB: ended(0, changed_at=200)},
     "ran in an earlier term": {JOB: ended(50)},
     "was reset by the promotion": {JOB: ended(50, changed_at=90)},
-    "runs again": {JOB: ended(200) | {"ActiveState": "activating", "MainPID": "7"}},
+    "runs again": {JOB: ended(200) | RUNNING},
     "was skipped": {JOB: ended(200) | {"Result": "exec-condition"}},
     "was stopped": {JOB: ended(200), loader.sentinel_name(JOB): ended(190)},
+    "was stopped again, before its sentinel had started": {
+        JOB: ended(200) | {loader.INACTIVE_EXIT: "180"},
+        loader.sentinel_name(JOB): ended(150),
+    },
     "exited because of SIGTERM": {JOB: ended(200) | {"ExecMainStatus": "143"}},
     "only its step ran": {STEP: ended(200)},
 }
@@ -94,6 +103,28 @@ def test_good_run_of_job_ends_failure_of_its_step_unless_that_has_failed_again(s
     assert list_remaining_failures(STEP, {JOB: ended(200), STEP: step}) == remaining
 
 
+@pytest.mark.parametrize(
+    ("changes", "counts_for"),
+    [
+        ({JOB: ended(200) | RUNNING}, [(JOB, TIMER, STEP)]),
+        ({JOB: ended(200) | {"ExecMainStatus": "143"}}, [(JOB, TIMER, STEP)]),
+        ({JOB: ended(200) | RUNNING, STEP: ended(200) | FAILED}, [(JOB, TIMER)]),
+        ({JOB: ended(200) | RUNNING, STEP: ended(200) | RUNNING}, [(JOB, TIMER), (STEP,)]),
+        ({JOB: ended(50) | RUNNING}, []),
+        ({JOB: ended(200) | FAILED}, []),
+    ],
+    ids=["runs again", "143", "step has failed", "step runs again", "first run", "has failed"],
+)
+def test_journal_decides_only_about_runs_whose_result_systemd_lacks(changes, counts_for):
+    service = evaluate(changes, loader.ServiceRecord(start_allowed=True))
+    assert [run.counts_for for run in service.unclear_runs] == counts_for
+
+
+def test_late_answer_of_journal_does_not_hide_newer_failure():
+    service = evaluate({JOB: ended(200) | FAILED}, loader.ServiceRecord(start_allowed=True))
+    assert service.with_good_runs([JOB]).job_results[JOB] == loader.JobResult.FAILED
+
+
 @pytest.mark.parametrize("ended_at", [200, 0], ids=["after a run", "without a process"])
 def test_reset_ends_failure_unless_stop_has_caused_it(ended_at):
     reset = {JOB: ended(ended_at, changed_at=300)}
@@ -116,7 +147,8 @@ def test_passive_node_does_not_warn_of_job_that_once_failed_on_it(triggered_by):
 
 
 @pytest.fixture
-def world(world):
+def world(open_node):
+    world = open_node(period=20, cycle_seconds=2)  # The journal's answer serves the next cycle.
     world.join_unit(TIMER)
     world.systemd.units[JOB] = "inactive"
     job = {"Type": "oneshot", "TriggeredBy": TIMER}
@@ -157,3 +189,38 @@ def test_check_fails_until_the_moment_at_which_the_job_has_succeeded(world):
     assert JOB in result.journal
     world.systemd.properties[JOB] |= ended(5_000_000)
     assert world.run("check").code == 0
+
+
+def end_run_with_143(world, kind):
+    """End a run, and return the file that `journalctl` creates when it is called."""
+    world.systemd.properties[JOB] |= ended(5_000_000) | {"ExecMainStatus": "143"}
+    journal = world.bin_dir / "journal"
+    journal.write_text(format_journal((kind, 5)))
+    called_flag = world.bin_dir / "called"
+    write_program(world.bin_dir / "journalctl", f"touch {called_flag}; cat {journal}")
+    return called_flag
+
+
+@pytest.mark.slow
+def test_exit_code_143_ends_warning_only_if_the_journal_shows_no_stop(world):
+    take_over_after_failure_on_node2(world)
+    called_flag = end_run_with_143(world, "stopped oneshot")
+    world.run()
+    assert called_flag.exists()
+    assert [*read_warnings(world)] == ["unit_failed"]
+    assert world.run("check").code == 2
+    end_run_with_143(world, "good oneshot")
+    assert world.run("check").code == 0
+    world.run()
+    assert read_warnings(world) == {}
+    assert world.read_marker_for("node3").job_schedule.failed_runs == {}
+
+
+@pytest.mark.slow
+def test_journal_is_not_asked_without_a_warning(world):
+    called_flag = end_run_with_143(world, "good oneshot")
+    world.run()
+    world.run()
+    world.run("check")
+    assert world.is_active
+    assert not called_flag.exists()

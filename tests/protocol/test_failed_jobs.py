@@ -137,6 +137,31 @@ def test_warning_stays_during_next_run_and_history_has_only_first_failure(tmp_pa
     assert reports.list_history() == [("node1", FAILED)]
 
 
+@pytest.mark.parametrize("node", ["node1", "node2"])
+def test_only_good_run_ends_warning_of_job_that_never_pauses(node, tmp_path):
+    simulation, reports = start_cluster(tmp_path)
+    end_job(simulation, is_failed=True)
+    switch_over(simulation, node)
+    for is_failed, warnings in [(True, [(node, FAILED)])] * 3 + [(False, [])]:
+        simulation.end_job(node, is_failed=is_failed)
+        simulation.nodes[node].job_started_at = simulation.now
+        simulation.run_for(10)
+        assert reports.list_warnings() == warnings
+
+
+def test_good_run_ends_warning_about_interrupted_job_that_never_pauses(tmp_path):
+    simulation, reports = start_cluster(tmp_path)
+    simulation.repeat_job("node1", 1000)
+    simulation.run_for(6)
+    simulation.crash("node1")
+    wait_until_active(simulation, "node2")
+    assert reports.list_warnings() == [("node2", "job_interrupted")]
+    simulation.end_job("node2", is_failed=False)
+    simulation.nodes["node2"].job_started_at = simulation.now
+    simulation.run_for(10)
+    assert reports.list_warnings() == []
+
+
 def test_reset_ends_warning_only_in_the_term_in_which_the_job_has_failed(tmp_path):
     simulation, reports = start_cluster(tmp_path)
     end_job(simulation, is_failed=True)

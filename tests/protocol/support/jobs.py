@@ -1,9 +1,32 @@
 """Run the features that report jobs in a simulated cluster, each node with files of its own."""
 
 import json
+from functools import partial
 from types import SimpleNamespace
+from unittest import mock
+
+from tests.support.job_journal import format_journal
 
 FEATURE_NAMES = ("MissedJobsFeature", "FailedJobsFeature")  # Agents up to 0.16.0 lack the second.
+
+
+class JournalWorker:
+    """Replaces a `BackgroundWorker`, and runs each task at once with a simulated node's journal."""
+
+    is_pending = False
+
+    def __init__(self, agent, node, _task_name):
+        self.agent = agent
+        self.node = node
+
+    def submit(self, task):
+        run = self.node.last_job_run
+        journal = format_journal(("failed" if run.is_failed else "good", run.ended_at))
+        with mock.patch.object(self.agent, "run_program", return_value=journal):
+            task(None)
+
+    def result(self, _):
+        return None
 
 
 class JobReports:
@@ -27,7 +50,8 @@ class JobReports:
             agent = self.simulation.agents[node.name]
             facts = SimpleNamespace(paths=self.paths[node.name], settings=None)
             classes = [getattr(agent, name) for name in FEATURE_NAMES if hasattr(agent, name)]
-            self.features[node.run] = [each(facts, None, 0) for each in classes]
+            background = SimpleNamespace(create_worker=partial(JournalWorker, agent, node))
+            self.features[node.run] = [each(facts, background, 0) for each in classes]
         return self.features[node.run]
 
     def build_context_with_features(self, node):
