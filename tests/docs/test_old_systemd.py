@@ -15,9 +15,9 @@ from tests.docs.support.documents import DOCS_DIR, read_document
 KNOWN_SETTINGS = set(
     """
     After Before Description DynamicUser EnvironmentFile ExecStart ExecStartPost ExecStartPre
-    ExecStop KillMode LoadCredential NotifyAccess OnCalendar PartOf ReadWritePaths RemainAfterExit
-    Restart RestartSec RuntimeDirectory RuntimeDirectoryPreserve StartLimitIntervalSec
-    TimeoutStopSec Type User WantedBy WorkingDirectory
+    ExecStop ExecStopPost KillMode LoadCredential NotifyAccess OnCalendar PartOf ReadWritePaths
+    RemainAfterExit Restart RestartSec RuntimeDirectory RuntimeDirectoryPreserve
+    StartLimitIntervalSec TimeoutStopSec Type User WantedBy WorkingDirectory
     """.split()  # noqa: SIM905
 )
 KNOWN_SPECIFIERS = "aAbBCEfgGhHiIjJlLmMnNopPsStTuUvVwW%"

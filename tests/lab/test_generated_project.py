@@ -37,7 +37,7 @@ cp ~/login-key tmp/login-key
 grep -qv broken tmp/page
 exec python3 -m http.server 8080
 """,
-    "dist/bin/rails": "#!/bin/sh\necho migrated > storage/uploads/schema\n",
+    "dist/bin/prepare": "#!/bin/sh\necho migrated > storage/uploads/schema\n",
     "dist/template": "first price formula",
     "dist/library": random.Random(1).randbytes(200_000),  # This exceeds a VM's custom data.
     "dist/public": "-> storage/uploads",
@@ -49,7 +49,8 @@ exec python3 -m http.server 8080
 def render_unit_from_manual():
     section = read_document("docs/recipes.md").partition("## Deploy your own build")[2]
     lines = ["[Service]", "User=billing", "ExecStart=/opt/billing/server"]
-    for key in ("WorkingDirectory", "TemporaryFileSystem", "Environment=HOME", "ExecStartPre"):
+    lines.append("ExecStartPre=/opt/billing/bin/prepare")
+    for key in ("WorkingDirectory", "TemporaryFileSystem", "Environment=HOME"):
         lines.append(re.search(f"`({key}=.+?)`", section)[1])
     return "\n".join(lines) + "\n"
 
