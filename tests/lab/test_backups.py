@@ -92,8 +92,11 @@ def restore_backup(lab):
     _, download_files, unpack_files = read_blocks("Back up files", PAGE)
     download_newest_dump()
     download_newest_backup(download_files, UPLOADS)
+    run_script(lab, "node1", f"cd {UPLOADS}; echo refunded > invoice; echo newer > .note")
     node = restore_dump(unpack_files)
-    assert run_script(lab, node, f"cat {UPLOADS}/invoice") == "paid"
+    assert run_script(lab, node, f"ls -A {UPLOADS}; cat {UPLOADS}/invoice") == "invoice\npaid"
+    kept_files = "/srv/active/damaged-*/invoice /srv/active/damaged-*/.note"
+    assert run_script(lab, node, f"cat {kept_files}") == "refunded\nnewer"
 
 
 @with_no_lab

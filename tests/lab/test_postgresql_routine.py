@@ -61,8 +61,12 @@ def restore_one_database(lab):
     run_sql(lab, "TRUNCATE customer")
     node = stop_service("active-passive stop")
     run_script(lab, node, "systemctl start postgresql@17-main")
-    run_block(restore.replace("billing", "app"), node)
+    for _ in range(2):
+        run_block(restore.replace("billing", "app"), node)
     run_block("active-passive start")
+    names = run_sql(lab, "SELECT datname FROM pg_database ORDER BY datname").split()
+    original, _ = (name for name in names if name.startswith("app_"))
+    assert run_sql(lab, "SELECT count(*) FROM customer", original) == "0\n"
     assert run_sql(lab, "SELECT count(*) FROM customer") == "1000\n"
 
 

@@ -34,6 +34,13 @@ def assert_clients_read_all_orders(lab):
     assert orders == ORDERS
 
 
+def assert_second_restore_keeps_original_data(lab, load):
+    """Load the dump twice. Only the original database has the table `items`."""
+    original = re.search(r"shop_replaced\w+", run_block(load, "node1"))[0]
+    run_block(load, "node1")
+    assert succeeds(lab, "node1", f"runuser -u postgres -- psql {original} --command 'TABLE items'")
+
+
 @with_no_lab
 def test_shop_is_restored_from_a_dump_although_a_node_is_lost_halfway(tmp_path, monkeypatch):
     with create_example_lab("shop", tmp_path, monkeypatch).run() as lab:
@@ -52,7 +59,7 @@ def test_shop_is_restored_from_a_dump_although_a_node_is_lost_halfway(tmp_path, 
         run_script(lab, "node1", "sed -i '/^2500\t/q' /var/lib/postgresql/shop.sql")
         assert "nothing was changed" in run_block(f"! {load.strip()} 2>&1", "node1")
         run_block(upload, "node1")
-        run_block(load, "node1")
+        assert_second_restore_keeps_original_data(lab, load)
         run_block(start)
         assert_clients_read_all_orders(lab)
 

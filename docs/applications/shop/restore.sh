@@ -2,7 +2,7 @@
 # Replaces the shop's database with its backup. Run it as postgres on the active node, while the shop is stopped.
 #
 # The backup is loaded into a new database, so that it cannot conflict with later migrations, and a missing or
-# damaged backup changes nothing. The previous database is kept as shop_replaced until the next restore.
+# damaged backup changes nothing. Each restore keeps the previous database under a name of its own.
 set -eu
 cd /var/lib/postgresql
 run_sql() {
@@ -16,7 +16,7 @@ fi
 dropdb --if-exists shop_restored
 createdb --owner=shop shop_restored
 run_sql --file=shop.sql shop_restored
-dropdb --if-exists shop_replaced
-run_sql --command='ALTER DATABASE shop RENAME TO shop_replaced' \
+replaced=shop_replaced_$(date +%Y%m%d_%H%M%S)
+run_sql --command="ALTER DATABASE shop RENAME TO $replaced" \
     --command='ALTER DATABASE shop_restored RENAME TO shop' postgres
-echo "The backup is restored."
+echo "The backup is restored. The previous data is in the database $replaced."
