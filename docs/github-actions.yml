@@ -21,7 +21,7 @@ defaults:
     shell: bash
 
 env:
-  # Where you have azure-active-passive-cluster, and the full hash of the commit that the operators use.
+  # Your copy of azure-active-passive-cluster, and the output of `git rev-parse HEAD` in the operators' checkout.
   TOOL_REPOSITORY: OWNER/azure-active-passive-cluster
   TOOL_COMMIT: "0000000000000000000000000000000000000000"
   # This URL returns the caller's IPv4 address.
@@ -32,6 +32,20 @@ jobs:
     runs-on: ubuntu-24.04
     environment: production
     steps:
+      # A re-run checks out its original commit, which would replace a newer version.
+      - name: Refuse a re-run of an old commit
+        env:
+          TOKEN: ${{ github.token }}
+        run: |
+          [ "$GITHUB_RUN_ATTEMPT" = 1 ] && exit 0
+          newest=$(curl --fail --silent --show-error --max-time 20 --retry 3 --header "Authorization: Bearer $TOKEN" \
+            "$GITHUB_API_URL/repos/$GITHUB_REPOSITORY/git/ref/heads/$GITHUB_REF_NAME" | jq -er .object.sha)
+          if [ "$newest" != "$GITHUB_SHA" ]; then
+            echo "::error::This run is for $GITHUB_SHA, but $GITHUB_REF_NAME is now at $newest." \
+              "To roll back, use git revert, and push. To deploy the newest commit, start a new run."
+            exit 1
+          fi
+
       - uses: actions/checkout@v4
         with:
           path: service

@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from deploy.release.application_files import decrypt_secrets
-from tests.azure.support.runner import NODES, Team
+from tests.azure.support.runner import GITHUB_TOKEN, NODES, Team
 from tests.docs.support.documents import CHECKOUT
 from tests.docs.support.workflow import STEPS, read_code_blocks
 from tests.support.messages import assert_names
@@ -21,6 +21,7 @@ from tests.support.routes import open_network
 
 pytestmark = pytest.mark.skipif(not shutil.which("jq"), reason="needs jq")
 
+RERUN_STEP = "Refuse a re-run of an old commit"
 RECORD_STOP = """
 import pathlib, sys
 from agent.config.service_stop import ServiceStop
@@ -64,6 +65,36 @@ def test_good_version_is_green_and_keeps_the_secrets(team):
     key_line = team.secrets["SIGNING_KEY"].splitlines()[2]
     for secret in (team.ann.read_cluster_key(), "first secret", key_line):
         assert secret not in run.log
+
+
+def test_rerun_of_an_old_commit_fails_before_it_opens_the_port(team):
+    old = team.commit_build("second build\n")
+    newest = team.commit_build("third build\n")
+    release = team.network.read_release()
+    run = team.run_workflow(commit=old, attempt=2)
+    assert run.codes == {RERUN_STEP: 1}
+    assert_names(run.log, "git revert", old.sha, newest.sha)
+
+    team.github.pages.clear()  # Without an answer, even the newest commit may be an old one.
+    assert team.run_workflow(commit=newest, attempt=2).codes[RERUN_STEP] != 0
+    assert team.network.read_release() == release
+
+
+def test_rerun_of_the_newest_commit_deploys(team):
+    first = team.network.read_release().application.version
+    run = team.run_workflow(commit=team.commit_build("second build\n"), attempt=2)
+    assert not any(run.codes.values())
+    assert team.network.read_release().application.version != first
+    assert GITHUB_TOKEN not in run.log
+
+
+def test_first_attempt_deploys_although_a_newer_commit_is_waiting(team):
+    first = team.network.read_release().application.version
+    old = team.commit_build("second build\n")
+    team.commit_build("third build\n")
+    assert not any(team.run_workflow(commit=old).codes.values())
+    assert team.network.read_release().application.version != first
+    assert not team.github.asked
 
 
 @pytest.mark.long

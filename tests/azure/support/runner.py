@@ -1,11 +1,12 @@
 """A cluster in the fake Azure, and fresh runners that run the shell steps of the manual's workflow.
 
-The command, the releases and the firewall rules are real. This module models GitHub's runner,
-`az network nsg rule`, the effect of the rules, and the nodes' reports of a rollout.
+The command, the releases and the firewall rules are real. This module models GitHub's runner
+and API, `az network nsg rule`, the effect of the rules, and the nodes' reports of a rollout.
 """
 
 import argparse
 import copy
+import hashlib
 import ipaddress
 import itertools
 import json
@@ -28,7 +29,7 @@ from tests.azure.support.hints import build_endpoint_options
 from tests.docs.support.documents import read_document
 from tests.docs.support.workflow import STEPS, WORKFLOW, read_code_blocks
 from tests.support.forked_commands import start_fork_server
-from tests.support.http_server import SILENT, make_status_page
+from tests.support.http_server import NOT_FOUND, SILENT, Page, make_status_page, open_web_servers
 from tests.support.routes import CLUSTER, COMMAND_SECONDS, write_program
 
 NODES = ("node1", "node2", "node3")
@@ -42,9 +43,32 @@ RULE_OPTIONS = {
     " output",
     "delete": "",
 }
+RULE_ACTIONS = {
+    "create": (
+        "networkSecurityGroups/securityRules/write",
+        "locations/operations/read",
+        "networkSecurityGroups/securityRules/read",
+    ),
+    "delete": (
+        "networkSecurityGroups/securityRules/delete",
+        "locations/operations/read",
+        "locations/operationResults/read",
+    ),
+}
+"""The requests that version 2.91 of `az` makes for each command, including those that wait."""
+
+REPOSITORY = "acme/billing"
+GITHUB_TOKEN = "token-of-this-job"  # noqa: S105
 # Tests that run in the background ignore SIGINT, but GitHub's steps do not.
 SHELL = ("env", "--default-signal=INT", "bash", "--noprofile", "--norc", "-eo", "pipefail", "-c")
 FAKE_GH = '#!/bin/sh\n[ "$1 $2 $4 $5" = "secret set --env production" ] && cat > "$HOME/$3"\n'
+
+
+class Commit(NamedTuple):
+    """A commit of the service's repository, and the content of its file `app`."""
+
+    sha: str
+    build: str
 
 
 class Run(NamedTuple):
@@ -81,6 +105,9 @@ class Team:
         self.create_cluster(str(cloud.certificate))
         self.call_from(OPERATOR_ADDRESS)
         self.create_secrets()
+        self.commit_build(self.ann.read("app"))
+        self.github = resources.enter_context(open_web_servers()).site("127.0.0.1")
+        self.github.pages[f"/repos/{REPOSITORY}/git/ref/heads/main"] = self.serve_branch
 
     def create_cluster(self, certificate):
         ann = self.ann
@@ -200,11 +227,9 @@ class Team:
         given = parser.parse_args(words[4:])
         group = azure.get_resource("networkSecurityGroups", given.nsg_name)
         assert f"/resourceGroups/{given.resource_group}/" in group["id"]
-        action = "write" if verb == "create" else "delete"
-        if not azure.is_allowed(
-            f"Microsoft.Network/networkSecurityGroups/securityRules/{action}", group["id"]
-        ):
-            return 1, "", "ERROR: (AuthorizationFailed)\n"
+        for action in RULE_ACTIONS[verb]:
+            if not azure.is_allowed(f"Microsoft.Network/{action}", group["id"]):
+                return 1, "", f"ERROR: (AuthorizationFailed) {action}\n"
         rules = [
             rule for rule in group["properties"]["securityRules"] if rule["name"] != given.name
         ]
@@ -227,13 +252,26 @@ class Team:
     # ------------------------------------------------------------ the runners
 
     def commit_build(self, text):
+        """Make a build the newest commit of the branch, and return that commit."""
         (self.ann.project / "app").write_text(text)
+        self.newest_commit = Commit(hashlib.sha256(text.encode()).hexdigest()[:40], text)
+        return self.newest_commit
 
-    def run_workflow(self, steps=STEPS, *, while_publishing=None, **variables):
+    def serve_branch(self, request):
+        """Answer as GitHub does for a private repository, which it hides from strangers."""
+        if request.headers.get("Authorization") != f"Bearer {GITHUB_TOKEN}":
+            return NOT_FOUND
+        target = {"type": "commit", "sha": self.newest_commit.sha}
+        return Page(json.dumps({"ref": "refs/heads/main", "object": target}))
+
+    def run_workflow(
+        self, steps=STEPS, *, commit=None, attempt=1, while_publishing=None, **variables
+    ):
         """Run the steps on a new runner, and assert that they leave the firewalls as they were.
 
         `while_publishing` is called with the process of the step "Publish".
         """
+        commit = commit or self.newest_commit
         number = next(self.numbers)
         runner = self.network.add_computer(f"runner{number}", self.environment)
         home = runner.project.parent
@@ -245,7 +283,13 @@ class Team:
             ignore=shutil.ignore_patterns(*SECRET_FILES),
             copy_function=shutil.copyfile,  # A checkout gives each file a new time.
         )
+        (runner.project / "service/app").write_text(commit.build)
         runner.environment |= WORKFLOW["env"] | {
+            "GITHUB_API_URL": self.github.url,
+            "GITHUB_REF_NAME": "main",
+            "GITHUB_REPOSITORY": REPOSITORY,
+            "GITHUB_RUN_ATTEMPT": str(attempt),
+            "GITHUB_SHA": commit.sha,
             "ADDRESS_URL": f"{self.azure.url}/my-address",
             "RUNNER_TEMP": str(home / "temp"),
             "FORK_SERVER": start_fork_server(
@@ -267,13 +311,15 @@ class Team:
     def run_steps(self, runner, steps, while_publishing):
         codes = {}
         log = ""
+        context = {f"secrets.{name}": value for name, value in self.secrets.items()}
+        context["github.token"] = GITHUB_TOKEN
         for step in steps:
             # The runner has the command already, because the installation needs the internet.
             is_shell_step = "run" in step and step["name"] != "Install active-passive"
             if not is_shell_step or not should_run(step, codes):
                 continue
             secrets = {
-                name: self.secrets[re.fullmatch(r"\$\{\{ secrets\.(\w+) }}", value)[1]]
+                name: context[re.fullmatch(r"\$\{\{ (\S+) }}", value)[1]]
                 for name, value in step.get("env", {}).items()
             }
             with subprocess.Popen(
