@@ -20,7 +20,8 @@ def format_program_hint(program: str) -> str:
     if program == "openssl":
         product = "OpenSSL 1.1.1 or newer"
         steps = {
-            "win32": r"Git for Windows has it, so add C:\Program Files\Git\mingw64\bin to PATH",
+            "win32": r"Git for Windows has it, so add C:\Program Files\Git\ucrt64\bin to PATH, or"
+            r" C:\Program Files\Git\mingw64\bin before Git 2.56",
             "darwin": "run `brew install openssl` and"
             ' `export PATH="$(brew --prefix openssl)/bin:$PATH"`',
             "linux": "on Debian and Ubuntu, run `apt-get install openssl`",

@@ -115,6 +115,7 @@ def test_cluster_without_encrypted_data_needs_no_openssl(run_cli, remove_program
 @pytest.mark.parametrize(
     ("platform", "program", "source"),
     [
+        ("win32", "openssl", r"Git\ucrt64\bin"),
         ("win32", "openssl", r"Git\mingw64\bin"),
         ("win32", "ssh", "OpenSSH Client"),
         ("darwin", "openssl", "brew install openssl"),
