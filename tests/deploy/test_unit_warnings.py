@@ -101,6 +101,12 @@ def test_other_command_gets_no_warning(line):
     assert review_project({"billing.service": f"{UNIT}{line}\n"}) == []
 
 
+@pytest.mark.parametrize("database", ["mariadb", "postgresql"])
+def test_recipe_of_the_manual_gets_no_warning(database):
+    unit = DOCS_DIR / f"applications/parts/migrate/{database}/migrate.service"
+    assert review_project({"billing.service": unit.read_text()}) == []
+
+
 @pytest.mark.parametrize(
     "settings",
     [
