@@ -11,6 +11,7 @@ setup.service runs `setup.py`, which exchanges these files with the agent:
 import re
 import time
 
+from agent.application.failed_setup import FailedSetup
 from agent.application.manifest import list_application_files
 from agent.application.setup_result import find_setup_problem
 from agent.application.state import ApplicationStage, ApplicationState
@@ -50,6 +51,17 @@ def find_version_setup_problem(paths: Paths, state: ApplicationState) -> Reason 
     The result is also None if the script has not been given that version yet.
     """
     return find_setup_problem(paths) if is_version_selected(paths, state) else None
+
+
+def find_failed_setup(paths: Paths, state: ApplicationState) -> FailedSetup | None:
+    """Return the installation with which setup.py has last failed, or None if it has not failed."""
+    problem = find_setup_problem(paths)
+    if problem is None or problem.code != "setup_failed":
+        return None
+    version = state.version
+    if not is_version_selected(paths, state):
+        version = (read_optional_text(paths.config_dir / "setup.version") or "").strip()
+    return FailedSetup(version, is_retry_running=(paths.config_dir / "setup.tries").exists())
 
 
 def find_application_error(paths: Paths, state: ApplicationState) -> RolloutReason | None:

@@ -1,11 +1,15 @@
 """Describe a node's progress with a new application version, for its status page."""
 
-from agent.application.installation import find_version_setup_problem, is_version_installed
+from agent.application.installation import (
+    find_application_error,
+    find_version_setup_problem,
+    is_version_installed,
+)
 from agent.application.state import ApplicationStage, ApplicationState
 from agent.config.release import Application
 from agent.protocol.context import ClusterContext
 from agent.protocol.rollout import RolloutState, RolloutStep
-from agent.protocol.rollout_reason import AwaitedNode, describe_rollout_reason
+from agent.protocol.rollout_reason import AwaitedNode, SkippedNodes, describe_rollout_reason
 from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.util.paths import Paths
@@ -34,11 +38,33 @@ def describe_rollout_progress(
     has_turn = is_unprompted or step.node == context.node_name
     if step.state == RolloutState.WAITING or not has_turn:
         message = describe_rollout_wait(version, step, context)
+        if is_passed_over(paths, state, application, context):
+            message = f"the rollout of version {version} has skipped the node, which keeps trying"
         return Reason("application_waits", message, version=version)
     if is_version_installed(paths, state):
         message = describe_application_trial(version, result)
         return Reason("application_on_trial", message, version=version)
     return describe_application_setup(version, find_version_setup_problem(paths, state))
+
+
+def is_passed_over(
+    paths: Paths, state: ApplicationState, application: Application, context: ClusterContext
+) -> bool:
+    """Return whether the rollout has gone on without this node, whose setup has failed or hangs.
+
+    The active node decides that in `choose_next_rollout_node`, from this node's heartbeats.
+    """
+    name = context.node_name
+    step = state.current_step
+    is_current = step.version == application.version and step.publication == application.publication
+    if not is_current or step.state != RolloutState.PROVEN or step.node == name:
+        return False
+    if state.stage == ApplicationStage.PROVEN or name in context.drained:
+        return False
+    if isinstance(step.reason, SkippedNodes) and name in step.reason.names:
+        return True
+    # The failure of an earlier attempt does not count, because the node will get another turn.
+    return state.has_started_latest_attempt and find_application_error(paths, state) is not None
 
 
 def find_awaited_canary(state: ApplicationState, application: Application) -> str | None:

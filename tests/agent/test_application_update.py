@@ -89,6 +89,56 @@ def test_node_reports_progress_of_application_update(world):
     assert world.read_codes("application_due") == ["application_on_trial"]
 
 
+def issue_step(world, number, **fields):
+    step = STEP._replace(number=number, **fields)
+    world.set_peer_active("node1", proven_version=STEP.version, rollout_step=step)
+
+
+def fail_setup(world):
+    (world.paths.config_dir / "setup.done").unlink(missing_ok=True)
+    (world.paths.config_dir / "setup.failed").write_text("setup.sh failed (exit code 1)\n")
+
+
+def run_and_read_standing(world):
+    """Run the agent, and return whether it is passed over, and which setup has failed."""
+    run_and_read_progress(world)
+    status = world.read_status()
+    return status["passed_over"], status.get("failed_setup", {}).get("version")
+
+
+def test_standby_reports_that_the_rollout_has_passed_it_over(world):
+    issue_step(world, 1, state="proven")
+    adopt_application(world, NEW)
+    for _ in range(3):
+        assert run_and_read_standing(world) == (False, None)
+    fail_setup(world)
+    assert run_and_read_standing(world) == (False, STEP.version)  # It is still the node's turn.
+
+    issue_step(world, 2, state="proven", node=None)
+    assert run_and_read_standing(world) == (True, STEP.version)
+    assert world.read_codes("application_due") == ["application_waits"]
+    assert_names(world.read_status()["application_due"], STEP.version, "skipped")
+    assert not world.read_status()["failed_setup"]["retry_running"]
+    (world.paths.config_dir / "setup.tries").touch()
+    assert run_and_read_standing(world) == (True, STEP.version)
+    assert world.read_status()["failed_setup"]["retry_running"]
+
+    issue_step(world, 3, state="proven", node="node2", attempt=2)  # The node gets another turn.
+    assert run_and_read_standing(world) == (False, STEP.version)
+
+    adopt_application(world, OLD, version="3 0c0c0c0c")
+    issue_step(world, 4, state="proven", node="node2", attempt=3, version="3 0c0c0c0c")
+    run_and_read_progress(world)
+    assert run_and_read_standing(world) == (False, "0b0b0b0b")
+
+
+def test_standby_whose_setup_hangs_reports_that_it_was_passed_over(world):
+    issue_step(world, 1, state="proven", node=None, reason=loader.SkippedNodes(("node3",)))
+    adopt_application(world, NEW)
+    run_and_read_progress(world)
+    assert run_and_read_standing(world) == (True, None)
+
+
 def test_publishing_an_application_extends_vote_duration(world):
     """Otherwise the node with the new version could never become active for its trial."""
     with_service = loader.derive_timing(*world.timing[:3], stop_seconds=10).promise_seconds
