@@ -60,7 +60,8 @@ from deploy.release.publish import DirectorySite
     is_flag=True,
     help="For pipelines: succeed only after seeing that the version has passed its trial and that"
     " clients are served. Publish nothing if no node answers, if a stop, maintenance or a"
-    " switchover holds rollouts back, or if the nodes' agent would change.",
+    " switchover holds rollouts back, if all standbys are drained, or if the nodes' agent would"
+    " change.",
 )
 @key_option
 @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")

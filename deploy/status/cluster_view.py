@@ -8,7 +8,7 @@ import csv
 import itertools
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from enum import Enum
@@ -34,6 +34,9 @@ from deploy.status.node_view import PEER_RESPONDS, NodeView, build_node_view
 from deploy.status.outage import explain_outage
 from deploy.status.port_probe import PortProbe, is_service_port_tested
 from deploy.status.service_stop import NO_FAILOVER_VERDICT, is_failover_held
+
+MIN_SETTLING_SECONDS = 10.0
+SETTLING_CYCLES = 3
 
 
 class Verdict(str, Enum):
@@ -74,6 +77,15 @@ class ClusterView(NamedTuple):
     def is_reachable(self) -> bool:
         """Whether at least one node returned its status."""
         return any(node.is_reachable for node in self.nodes)
+
+    @property
+    def active_node(self) -> NodeView | None:
+        """The status of the active node, or None unless exactly one node is active."""
+        return next((node for node in self.nodes if node.node == self.active), None)
+
+    def omit_nodes(self, names: Collection[str]) -> "ClusterView":
+        """Return the view without the named nodes."""
+        return self._replace(nodes=tuple(node for node in self.nodes if node.node not in names))
 
 
 def fetch_cluster_view(
@@ -142,6 +154,12 @@ def poll_cluster_views(cluster: ClusterEndpoints, seconds: float | None) -> Iter
                 break
     for future in pending:
         yield future.result()
+
+
+def compute_settling_seconds(view: ClusterView) -> float:
+    """Return how long a bad report must last to be more than one lost request or a late cycle."""
+    look_seconds = max((node.look_seconds or 0 for node in view.nodes), default=0)
+    return max(MIN_SETTLING_SECONDS, SETTLING_CYCLES * look_seconds)
 
 
 def _seconds_until(deadline: float) -> float:

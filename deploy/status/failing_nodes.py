@@ -38,7 +38,7 @@ def find_failing_nodes(view: ClusterView) -> list[FailingNode]:
 
 def _locate_failure(node: NodeView, all_nodes: Sequence[NodeView]) -> FailingNode | None:
     """Return where to look for a node's most serious failure, or None if it has none."""
-    if "setup_failed" in collect_reason_codes(node.get_reason_fields("setup")):
+    if node.has_setup_failed:
         return FailingNode(node.node, units=(SETUP_UNIT,))
     has_failed_version = any(peer.failed_rollout_node == node.node for peer in all_nodes)
     if has_failed_version or _is_service_failing(node):

@@ -18,6 +18,8 @@ from deploy.operations.change.apply_release import ClusterSession, publish_chang
 from deploy.operations.publish import strict
 from deploy.release import edit
 from deploy.release.service_stop import begin_stop
+from deploy.status.cluster_view import fetch_cluster_view
+from deploy.status.fetch import load_cluster_endpoints
 from tests.deploy.support import fake_cluster
 from tests.support.http_server import CLOSES
 from tests.support.messages import assert_names
@@ -75,6 +77,7 @@ def project(cluster, monkeypatch):
     monkeypatch.setattr(strict, "FIREWALL_WAIT_SECONDS", 1)
     monkeypatch.setattr(strict, "TOLERATED_UNREACHABLE_POLLS", 2)
     monkeypatch.setattr(rollout_progress, "ROLLOUT_TIMEOUT_SECONDS", 0)
+    monkeypatch.setattr("deploy.status.cluster_view.MIN_SETTLING_SECONDS", 1)
     return Project(cluster)
 
 
@@ -231,6 +234,47 @@ def test_strict_refuses_while_an_operator_holds_rollouts_back(project, change, r
 def test_strict_refuses_while_a_unit_is_stopped_by_hand(project, key):
     project.overrides = lambda _name: {"application": "0123abcd", key: ["nightly.timer"]}
     project.assert_refused("shell node1 -- systemctl start nightly.timer")
+
+
+def drain_all_standbys(project):
+    project.change_release(lambda release: release._replace(drained=["node2", "node3"]))
+
+
+@pytest.mark.parametrize("installed", ["0123abcd", "", None], ids=["proven", "failed", "none"])
+def test_strict_refuses_a_new_version_if_all_standbys_are_drained(project, installed):
+    drain_all_standbys(project)
+    project.overrides = lambda _name: {"application": installed}
+    project.assert_refused("node1", "active-passive undrain")
+
+
+def test_strict_needs_no_standby_for_a_new_setting(project):
+    project.publish()
+    drain_all_standbys(project)
+    Path("cluster.toml").write_text('setup = ["setup.sh"]\nscheduled_events = false\n')
+    assert "is published" in project.publish("--strict")
+
+
+def test_strict_needs_no_standby_for_a_version_that_the_active_node_is_testing(project):
+    project.publish()
+    drain_all_standbys(project)
+    generation = project.cluster.read_release().generation
+    Path("cluster.toml").write_text('setup = ["setup.sh"]\nscheduled_events = false\n')
+
+    def report_trial_until_upload(_name):
+        is_uploaded = project.cluster.read_release().generation > generation
+        return {} if is_uploaded else project.report_waiting()
+
+    project.overrides = report_trial_until_upload
+    assert "is published" in project.publish("--strict")
+
+
+def test_release_does_not_serve_until_the_active_node_has_applied_it(project):
+    """The version is the same, so only the release's number shows that a setting is missing."""
+    project.publish()
+    release = project.cluster.read_release()
+    view = fetch_cluster_view(load_cluster_endpoints(project.cluster.state))
+    assert strict.is_release_serving(view, release)
+    assert not strict.is_release_serving(view, release._replace(generation=release.generation + 1))
 
 
 def test_strict_refuses_if_no_node_answers(project):

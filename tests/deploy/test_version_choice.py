@@ -6,6 +6,8 @@ from click.testing import _NamedTextIOWrapper
 from agent.protocol.rollout_reason import CanaryProblem, describe_rollout_reason
 from deploy.release.service_stop import begin_stop, end_stop, get_service_stop
 from deploy.status.compat_0_16 import infer_published_version
+from deploy.status.node_view import NodeView
+from deploy.status.version_choice import VersionChoice, describe_version_choice
 from tests.deploy.support import fake_cluster, held_nodes
 from tests.deploy.support.fake_nodes import NODES
 from tests.deploy.support.held_nodes import NEW, OLD, publish
@@ -51,6 +53,16 @@ def test_rollout_that_the_stop_has_cancelled_is_not_called_a_failure(cluster, no
     output = read_output(cluster, "status")
     assert_names(output, NEW, "has not failed", "cancelled")
     assert "failed on" not in output
+
+
+def test_failure_of_an_earlier_version_is_not_blamed_on_the_published_one():
+    """The node with the data has yet to download the release that names the published version."""
+    reason = {"code": "application_failed", "node": "node2", "version": "3 cccccccc"}
+    holder = NodeView("node1", "1", "", "", "active", "", codes={"application_due": reason})
+    holder = holder._replace(rollout_message="version 3 cccccccc failed on node2: it crashed")
+    text = describe_version_choice(VersionChoice(holder, OLD, NEW, obstacle=""))
+    assert "has not failed" in text
+    assert "crashed" not in text
 
 
 @pytest.mark.usefixtures("failed_correction")

@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
-from agent.config.release import Application, Release
+from agent.config.release import Release
 from agent.rules.application_rollout import ROLLOUT_ABSENCE_TIMEOUT_SECONDS
 from agent.util.reason import remove_durations
 from deploy.lab import LAB_STATE_DIR
@@ -14,12 +14,20 @@ from deploy.operations.change.apply_release import (
     has_refused_release,
 )
 from deploy.operations.change.eligibility import describe_imminent_failback
+from deploy.operations.change.failing_standbys import FailingStandbys, describe_failing_standbys
 from deploy.release.service_stop import get_service_stop
 from deploy.status.cluster_view import ClusterView, Verdict, find_lagging_nodes
 from deploy.status.hints import find_remedy, format_hint
 from deploy.status.lab_memory import describe_memory_shortage, is_lab_full, is_lab_nearly_full
 from deploy.status.node_view import NodeView
 from deploy.status.trial import describe_trial
+from deploy.status.version_state import (
+    VersionState,
+    has_version_failed,
+    is_version_replaced,
+    judge_version,
+    list_nodes_in_state,
+)
 
 ROLLOUT_TIMEOUT_SECONDS = 3600.0
 MAX_OUTAGE_SECONDS = 60.0
@@ -28,7 +36,6 @@ PLANNED_MOVE_SECONDS = 30.0
 """A rollout moves the service on purpose, so a shorter outage than this needs no explanation."""
 FAILBACK_WAIT_SECONDS = 30.0
 """A failback that has not begun by then is held up, for example by a job."""
-ROLLOUT_FAILURE_CODES = {"application_failed", "application_unreadable"}
 STOP_NOTICE = (
     "`stop` is in effect, so no version is rolled out now. When the data is ready, run"
     " `active-passive start`."
@@ -57,10 +64,14 @@ class ProgressLog:
 
 
 class RolloutMonitor:
-    """Tracks the rollout of an application version through the status that the nodes report."""
+    """Tracks the rollout of an application version through the status that the nodes report.
+
+    This class has the rules of plain `publish`. Subclasses have those of `--strict` and of `start`.
+    """
 
     def __init__(self, session: ClusterSession) -> None:
         self.session = session
+        self.failing_standbys = FailingStandbys()
         self.progress = ProgressLog(session.echo)
         self.is_on_all_nodes = False
         self.has_seen_outage = False
@@ -89,38 +100,73 @@ class RolloutMonitor:
         )
 
     def explain_failure(self, view: ClusterView, release: Release) -> str | None:
-        """Return why the rollout has failed and what to do, or None if that is not known."""
+        """Return why the rollout has not reached all nodes and what to do, or None if unknown."""
         if replacement := explain_replaced_version(view, release):
             return replacement
+        lines = []
+        if self.has_ended_without_standbys(view, release):
+            lines = describe_failing_standbys(view, get_version(release))
         lacks_memory = self.has_seen_full_lab or (self.is_lab and is_lab_nearly_full())
         if lacks_memory and not self.is_complete(view, release):
-            return f"The rollout has not finished. {describe_memory_shortage()}"
-        return explain_failed_version(view, release)
+            lines.append(f"The rollout has not finished. {describe_memory_shortage()}")
+        return "\n".join(lines) or explain_failed_version(view, release)
 
     def is_complete(self, view: ClusterView, release: Release) -> bool:
-        """Print progress, and return whether the new version is installed and clients are served.
+        """Print progress, and return whether the rollout has ended in a success."""
+        if not self.has_ended(view, release):
+            return False
+        return not self.failing_standbys.names or self.accepts_failing_standbys(view, release)
+
+    def accepts_failing_standbys(self, _view: ClusterView, _release: Release) -> bool:
+        """Return whether a rollout that has ended without some standbys counts as a success."""
+        return False
+
+    def has_ended(self, view: ClusterView, release: Release) -> bool:
+        """Print progress, and return whether clients are served and nothing is left to wait for."""
+        if is_version_replaced(view, release):
+            return False
+        version = get_version(release)
+        self.report_outage(view)
+        self.report_nodes(view, version)
+        self.is_on_all_nodes = not self.list_awaited_nodes(view, release)
+        is_served = view.verdict == Verdict.SERVED or self.last_served_at is None
+        if not self.is_on_all_nodes or not is_served or self.should_await_failback(view, release):
+            return False
+        return self.failing_standbys.is_settled
+
+    def has_ended_without_standbys(self, view: ClusterView, release: Release) -> bool:
+        """Return whether only standbys lack the version, and their setup keeps failing."""
+        if not self.failing_standbys.names or find_lagging_nodes(view, release.generation):
+            return False
+        return self.has_ended(view, release) and bool(self.failing_standbys.names)
+
+    def list_awaited_nodes(self, view: ClusterView, release: Release) -> list[str]:
+        """Return the nodes that have yet to install the version.
 
         Unreachable and drained nodes do not count, because they get the version later.
         """
-        if is_version_replaced(view, release):
-            return False
-        version = release.application.version if release.application else None
-        is_served = view.verdict == Verdict.SERVED
-        self.report_outage(view)
-        self.is_on_all_nodes = True
+        version = get_version(release)
+        if version is None:
+            return []
+        self.failing_standbys.observe(view, version)
+        return [
+            node.node
+            for node in view.omit_nodes(self.failing_standbys.names).nodes
+            if node.is_reachable and not node.drained
+            if judge_version(node, version) != VersionState.INSTALLED
+        ]
+
+    def report_nodes(self, view: ClusterView, version: str | None) -> None:
+        """Print what each node is doing about a version, and what the operator has to do."""
         for node in view.nodes:
             if not node.is_reachable or version is None:
                 continue
-            if node.application == version:
+            if judge_version(node, version) == VersionState.INSTALLED:
                 self.progress.report(node.node, f"version {version} is installed")
                 self.print_hidden_changes(node)
-                continue
-            self.progress.report(node.node, node.rollout_message or "")
-            if not node.drained:
-                self.is_on_all_nodes = False
+            else:
+                self.progress.report(node.node, node.rollout_message or "")
         self.progress.report("action needed", describe_needed_action(view))
-        is_finished = self.is_on_all_nodes and (is_served or self.last_served_at is None)
-        return is_finished and not self.should_await_failback(view, release)
 
     def should_await_failback(self, view: ClusterView, release: Release) -> bool:
         """Announce a failback that follows the rollout, and return whether to wait for it."""
@@ -170,7 +216,7 @@ class RolloutMonitor:
             self.has_printed_hidden_changes = True
 
     def has_failed(self, view: ClusterView, release: Release) -> bool:
-        """Return whether the version was replaced or rejected, or a long outage followed it."""
+        """Return whether the rollout can no longer end in a success, so that waiting is useless."""
         if is_version_replaced(view, release):
             self.progress.report("rollout", "a later release has replaced this version")
             return True
@@ -195,7 +241,13 @@ class RolloutMonitor:
             if node.node not in lagging_nodes and has_version_failed(node, release.application):
                 self.progress.report(node.node, node.rollout_message or "")
                 return True
-        return False
+        has_ended = self.has_ended_without_standbys(view, release)
+        return has_ended and not self.accepts_failing_standbys(view, release)
+
+
+def get_version(release: Release) -> str | None:
+    """Return the version of the service that a release names, or None if it has no service."""
+    return release.application.version if release.application else None
 
 
 def build_rollout_request(session: ClusterSession, release: Release) -> ChangeRequest:
@@ -205,27 +257,13 @@ def build_rollout_request(session: ClusterSession, release: Release) -> ChangeRe
         return replace(RolloutMonitor(session).build_request(), conclude=describe_unseen_result)
 
     def has_version_served(view: ClusterView, release: Release) -> bool:
-        version = release.application.version if release.application else None
-        return any(node.application == version for node in view.nodes)
+        return bool(list_nodes_in_state(view, get_version(release), VersionState.INSTALLED))
 
     return ChangeRequest(
         is_fulfilled=has_version_served,
         unfulfilled_message="The version has not been tried yet.",
         list_notices=lambda _view, _release: [STOP_NOTICE],
         should_stop_waiting=lambda view, release: not find_lagging_nodes(view, release.generation),
-    )
-
-
-def is_version_replaced(view: ClusterView, release: Release) -> bool:
-    """Return whether a node has a later release that no longer names this release's version."""
-    if release.application is None:
-        return False
-    version = release.application.version
-    # A node that lacks the published version names it in each message about its progress.
-    return any(
-        version not in (node.rollout_message or node.application or "")
-        for node in view.nodes
-        if node.has_fresh_status and node.generation > release.generation
     )
 
 
@@ -290,12 +328,3 @@ def describe_needed_action(view: ClusterView) -> str:
                     f"{warning}. Use another terminal. The rollout waits for {minutes:g} minutes."
                 )
     return ""
-
-
-def has_version_failed(node: NodeView, application: Application | None) -> bool:
-    """Return whether a node reports that the given application version failed there."""
-    if application is None:
-        return False
-    reason = node.get_reason_fields("application_due")
-    is_same_version = reason.get("version") == application.version
-    return is_same_version and reason.get("code") in ROLLOUT_FAILURE_CODES

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable, Iterable, Iterator
 
+from deploy.operations.change.failing_standbys import FailingStandbys, describe_failing_standbys
 from deploy.operations.change.rollout_progress import (
     ProgressLog,
     describe_hidden_changes,
@@ -18,6 +19,7 @@ from deploy.status.hints import (
 )
 from deploy.status.lab_memory import describe_memory_shortage, is_lab_full, is_lab_nearly_full
 from deploy.status.node_view import NodeView
+from deploy.status.version_state import VersionState, judge_version, list_nodes_in_state
 from deploy.util.environment import get_program_command
 
 APPLICATION_GRACE_SECONDS = 30.0
@@ -31,10 +33,8 @@ PORT_SCAN_SECONDS = 3.0
 
 
 def has_failed_version(node: NodeView, version: str | None) -> bool:
-    """Return whether a node reports a failure of `version`, rather than of an earlier version."""
-    reason = node.get_reason_fields("application_due")
-    is_failure = bool(collect_reason_codes(reason) & APPLICATION_FAILURE_CODES)
-    return is_failure and reason.get("version", version) == version
+    """Return whether `version` has failed, or its setup has failed during a node's turn."""
+    return judge_version(node, version) in (VersionState.FAILED, VersionState.RETRYING)
 
 
 def has_local_failure(node: NodeView) -> bool:
@@ -46,7 +46,8 @@ def has_local_failure(node: NodeView) -> bool:
 
 def is_installed_everywhere(view: ClusterView, version: str | None) -> bool:
     """Return whether all nodes that are not drained have `version`."""
-    return all(node.drained or node.application == version for node in view.nodes)
+    states = {judge_version(node, version) for node in view.nodes if not node.drained}
+    return states <= {VersionState.INSTALLED}
 
 
 def is_rollout_complete(view: ClusterView, version: str | None) -> bool:
@@ -85,8 +86,9 @@ def choose_grace_seconds(view: ClusterView, version: str | None) -> float | None
     """Return how long an incomplete rollout may stay as it is, or None if it is progressing."""
     # The rollout does not need a drained node, such as a witness that cannot mount the disk.
     view = view._replace(nodes=tuple(node for node in view.nodes if not node.drained))
-    has_failed = any(has_failed_version(node, version) for node in view.nodes)
-    if has_failed:
+    states = {judge_version(node, version) for node in view.nodes}
+    # Only an active node ends a canary's retries, by failing the version.
+    if VersionState.FAILED in states or (VersionState.RETRYING in states and not view.active):
         return APPLICATION_GRACE_SECONDS
     if is_installed_everywhere(view, version):
         return None if is_service_starting(view) else compute_election_grace_seconds(view)
@@ -107,7 +109,7 @@ def describe_loopback_ports(view: ClusterView) -> str:
 
 def describe_node_progress(node: NodeView, version: str | None) -> str:
     """Return what a node is doing about `version`, or "" if there is nothing to say yet."""
-    if node.application == version:
+    if judge_version(node, version) == VersionState.INSTALLED:
         return f"version {version} is installed"
     if node.get_reason_fields("application_due").get("code") == "application_failed":
         return ""  # Every node repeats this failure, and the final report has it once.
@@ -125,6 +127,7 @@ def follow_rollout(
     """Print each node's progress until the rollout succeeds or fails, and return the last view."""
     progress = ProgressLog(echo)
     last_progress_at = time.monotonic()
+    failing_standbys = FailingStandbys()
     hidden_changes = None
     for view in views:
         if is_lab_full():
@@ -132,13 +135,16 @@ def follow_rollout(
         now = time.monotonic()
         for node in view.nodes:
             progress.report(node.node, describe_node_progress(node, version))
-            if node.application == version:
+            if judge_version(node, version) == VersionState.INSTALLED:
                 hidden_changes = describe_hidden_changes(node) or hidden_changes
         progress.report("action needed", describe_needed_action(view))
         progress.report("ports", describe_loopback_ports(view))
-        if is_rollout_complete(view, version) and not is_port_scan_pending(view):
+        failing_standbys.observe(view, version)
+        awaited_view = view.omit_nodes(failing_standbys.names)
+        is_complete = is_rollout_complete(awaited_view, version) and not is_port_scan_pending(view)
+        if is_complete and failing_standbys.is_settled:
             break
-        grace_seconds = choose_grace_seconds(view, version)
+        grace_seconds = choose_grace_seconds(awaited_view, version)
         if grace_seconds is None:
             last_progress_at = now
         elif now - last_progress_at >= grace_seconds:
@@ -162,6 +168,14 @@ def describe_node_failure(node: NodeView, version: str | None) -> str | None:
 
 def describe_rollout_failure(view: ClusterView, version: str | None) -> Iterator[str]:
     """Yield the lines that say why a rollout did not succeed, and what to do next."""
+    passed_over = list_nodes_in_state(view, version, VersionState.PASSED_OVER)
+    other_nodes = view.omit_nodes([node.node for node in passed_over])
+    if passed_over and is_rollout_complete(other_nodes, version):
+        yield view.summary
+        yield from describe_failing_standbys(view, version)
+        if is_lab_nearly_full():
+            yield describe_memory_shortage()
+        return
     nodes_by_message: dict[str, list[str]] = {}
     failed_node = view.active or view.nodes[0].node
     for node in view.nodes:

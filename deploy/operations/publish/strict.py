@@ -18,16 +18,23 @@ from deploy.operations.change.apply_release import (
     report_and_exit,
     wait_for_publication,
 )
-from deploy.operations.change.rollout_progress import RolloutMonitor
+from deploy.operations.change.rollout_progress import RolloutMonitor, get_version
 from deploy.release.publish import Publication, SignedRelease, is_already_published
 from deploy.release.service_stop import get_service_stop
 from deploy.state_dir import StateDir
-from deploy.status.cluster_view import ClusterView, Verdict, fetch_cluster_view, poll_cluster_views
+from deploy.status.cluster_view import (
+    ClusterView,
+    Verdict,
+    compute_settling_seconds,
+    fetch_cluster_view,
+    poll_cluster_views,
+)
 from deploy.status.fetch import FETCH_TIMEOUT_SECONDS, ClusterEndpoints, load_cluster_endpoints
 from deploy.status.hints import format_name_list
 from deploy.status.node_view import NodeView
 from deploy.status.port_probe import is_service_port_tested, is_untestable_port, omit_port_test
 from deploy.status.service_stop import is_service_stopped
+from deploy.status.version_state import VersionState, judge_version, list_successors_with_version
 
 FIREWALL_WAIT_SECONDS = 90.0
 """How long the nodes may take to answer, because a new firewall rule does not work at once."""
@@ -75,11 +82,6 @@ def validate_some_node_answers(view: ClusterView, cluster: ClusterEndpoints) -> 
     )
 
 
-def find_active_node(view: ClusterView) -> NodeView | None:
-    """Return the status of the active node, or None unless exactly one node is active."""
-    return next((node for node in view.nodes if node.node == view.active), None)
-
-
 def find_rollout_hold(view: ClusterView, release: Release, now: float) -> str | None:
     """Return which action of an operator holds rollouts back and how to end it, or None."""
     stop = get_service_stop(release)
@@ -100,7 +102,7 @@ def find_rollout_hold(view: ClusterView, release: Release, now: float) -> str | 
             f" {format_utc(release.preferred.until)}. To end it earlier, run"
             " `active-passive switchover off`."
         )
-    active = find_active_node(view)
+    active = view.active_node
     # On a node whose version is still on trial, a unit that has ended counts as a failure instead.
     if active and active.application and (units := active.stopped_units or active.stopped_triggers):
         return (
@@ -111,18 +113,36 @@ def find_rollout_hold(view: ClusterView, release: Release, now: float) -> str | 
     return None
 
 
+def find_missing_canary(view: ClusterView, previous: Release, release: Release) -> str | None:
+    """Return that a version needs a trial although all standbys are drained, or None."""
+    version = get_version(release)
+    undrained = [node for node in view.nodes if node.node not in release.drained]
+    if version is None or len(undrained) != 1:
+        return None
+    node = undrained[0]
+    if judge_version(node, version) == VersionState.INSTALLED:
+        return None
+    # A node without a proven version may be the canary itself, or may be repairing its first setup.
+    if not node.application and (version == get_version(previous) or not node.is_elected):
+        return None
+    return (
+        f"Version {version} needs a trial on a standby, but all nodes except {node.node} are"
+        " drained. To let a standby install it, run `active-passive undrain NODE`."
+    )
+
+
 def is_release_serving(view: ClusterView, release: Release) -> bool:
     """Return whether clients are served with a release, whose version has passed its trial."""
-    active = find_active_node(view)
+    active = view.active_node
     if active is None or view.verdict != Verdict.SERVED or active.generation < release.generation:
         return False
-    # A node reports a version as its `application` only after the trial.
-    return release.application is None or active.application == release.application.version
+    version = get_version(release)
+    return version is None or judge_version(active, version) == VersionState.INSTALLED
 
 
 def omit_drained_and_down_nodes(view: ClusterView, release: Release) -> ClusterView:
     """Return the view without the nodes that still answer, but take no part in a rollout."""
-    active = find_active_node(view)
+    active = view.active_node
     cut_off_names = active.unreachable_peers if active else ()
 
     def is_left_out(node: NodeView) -> bool:
@@ -156,6 +176,54 @@ def may_firewall_hide_port(state: StateDir, cluster: ClusterEndpoints) -> bool:
     return False
 
 
+class StrictMonitor(RolloutMonitor):
+    """Tracks a rollout for a pipeline, which must see the version serve."""
+
+    def __init__(self, session: ClusterSession) -> None:
+        super().__init__(session)
+        # Clients count as served until now, so the monitor takes no outage for a missing route.
+        self.last_served_at = time.monotonic()
+        self.missing_since: dict[str, float] = {}
+
+    def build_request(self) -> ChangeRequest:
+        """Return a request that waits for the nodes that take part in the rollout."""
+        return replace(
+            super().build_request(),
+            select_nodes=omit_drained_and_down_nodes,
+            tolerated_unreachable_polls=TOLERATED_UNREACHABLE_POLLS,
+        )
+
+    def has_ended(self, view: ClusterView, release: Release) -> bool:
+        """Print progress, and return whether the version serves and nothing is left to wait for."""
+        return super().has_ended(view, release) and is_release_serving(view, release)
+
+    def accepts_failing_standbys(self, view: ClusterView, release: Release) -> bool:
+        """Return whether another standby could take over with the version."""
+        return bool(list_successors_with_version(view, get_version(release)))
+
+    def list_awaited_nodes(self, view: ClusterView, release: Release) -> list[str]:
+        """Return the nodes that lack the version, or have not been down for long enough to tell."""
+        self.observe_missing_nodes(view, release)
+        down_before = time.monotonic() - compute_settling_seconds(view)
+        doubtful = [name for name, since in self.missing_since.items() if since > down_before]
+        return [*super().list_awaited_nodes(view, release), *doubtful]
+
+    def has_failed(self, view: ClusterView, release: Release) -> bool:
+        """Return whether waiting is useless. Unlike the other methods, this sees every poll."""
+        self.observe_missing_nodes(view, release)
+        return super().has_failed(view, release)
+
+    def observe_missing_nodes(self, view: ClusterView, release: Release) -> None:
+        """Note since when each undrained node has been unreachable, or left out of the view."""
+        present = {node.node for node in view.nodes if node.is_reachable}
+        if not present:
+            self.missing_since = {}  # The fault is probably in this computer's network.
+            return
+        now = time.monotonic()
+        missing = release.nodes.keys() - present - set(release.drained)
+        self.missing_since = {name: self.missing_since.get(name, now) for name in missing}
+
+
 class StrictPublisher:
     """Decides whether a release may be published unwatched, and then whether it has succeeded."""
 
@@ -179,6 +247,8 @@ class StrictPublisher:
             return
         if hold := find_rollout_hold(self.view, release, now):
             raise make_refusal(hold)
+        if problem := find_missing_canary(self.view, previous.release, release):
+            raise make_refusal(problem)
 
     def wait_and_report(self, publication: Publication) -> None:
         """Wait until the published version serves or has failed, print the result, and exit."""
@@ -199,19 +269,8 @@ class StrictPublisher:
 
     def follow_rollout(self, publication: Publication) -> ChangeRequest:
         """Wait for the end of the rollout, keep the last view, and return what was waited for."""
-        monitor = RolloutMonitor(self.session)
-        # Clients count as served until now, so the monitor takes no outage for a missing route.
-        monitor.last_served_at = time.monotonic()
-
-        def is_fulfilled(view: ClusterView, release: Release) -> bool:
-            return monitor.is_complete(view, release) and is_release_serving(view, release)
-
         request = replace(
-            monitor.build_request(),
-            is_fulfilled=is_fulfilled,
-            select_nodes=omit_drained_and_down_nodes,
-            tests_service_port=not self.is_port_hidden,
-            tolerated_unreachable_polls=TOLERATED_UNREACHABLE_POLLS,
+            StrictMonitor(self.session).build_request(), tests_service_port=not self.is_port_hidden
         )
         self.view = wait_for_publication(self.session, publication, request)
         return request

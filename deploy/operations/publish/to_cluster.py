@@ -34,10 +34,7 @@ from deploy.operations.change.apply_release import (
     wait_and_report,
 )
 from deploy.operations.change.release_site import open_release_site
-from deploy.operations.change.rollout_progress import (
-    build_rollout_request,
-    has_version_failed,
-)
+from deploy.operations.change.rollout_progress import build_rollout_request
 from deploy.operations.change.signing_key import resolve_signing_key
 from deploy.operations.change.undelivered_settings import describe_undelivered_settings
 from deploy.operations.lab.differences import describe_lab_differences, omit_patch_window
@@ -74,6 +71,7 @@ from deploy.status.cluster_view import (
 from deploy.status.compat_0_5 import list_unsupported_settings
 from deploy.status.compat_0_8 import validate_agents_support_application
 from deploy.status.fetch import load_cluster_endpoints
+from deploy.status.version_state import has_version_failed
 from deploy.util.environment import get_program_command, quote_path
 from deploy.util.files import write_json
 

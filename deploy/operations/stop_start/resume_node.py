@@ -7,7 +7,6 @@ from typing import NamedTuple
 from agent.config.service_stop import ServiceStop
 from deploy import CommandError
 from deploy.node_programs import hold_program
-from deploy.operations.change.rollout_progress import has_version_failed
 from deploy.operations.nodes.access import NodeAccessError
 from deploy.operations.stop_start.hold_reports import NodeReport, NodeSurvey
 from deploy.operations.stop_start.start_monitor import describe_loss
@@ -17,6 +16,7 @@ from deploy.status.failing_nodes import CLOCK_MARGIN_SECONDS, FailingNode
 from deploy.status.fetch import sanitize_text
 from deploy.status.hints import collect_reason_codes
 from deploy.status.node_view import NodeView
+from deploy.status.version_state import has_version_failed
 
 RESUME_TIMEOUT_SECONDS = 110  # `NodeAccess.call` gives up after two minutes.
 ELECTION_SLACK_SECONDS = 60

@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable, Collection, Iterable
 
 from deploy.operations.change.rollout_progress import ProgressLog
-from deploy.status.hints import collect_reason_codes
 from deploy.status.node_view import NodeView
 
 LOSS_SECONDS = 5
@@ -16,11 +15,6 @@ LOST_DATA_ADVICE = (
     "Clients are not served until the node is back. To give another node the data instead, press"
     " Ctrl-C, and run `active-passive stop` and then `active-passive start`."
 )
-
-
-def has_setup_failed(node: NodeView) -> bool:
-    """Return whether a node's last installation of the service has failed."""
-    return "setup_failed" in collect_reason_codes(node.get_reason_fields("setup"))
 
 
 def describe_loss(node: NodeView) -> str:
@@ -53,7 +47,7 @@ class NodeWatch:
         self.lost_nodes.discard(name)
         self.missing_since.pop(name, None)
         problem = node.installation_problem
-        if has_setup_failed(node) and (name, problem) not in self.known_failures:
+        if node.has_setup_failed and (name, problem) not in self.known_failures:
             self.known_failures.add((name, problem))
             self.progress.report(name, f"the node's last installation has failed: {problem}")
 

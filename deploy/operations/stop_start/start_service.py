@@ -11,9 +11,14 @@ from agent.config.release import Release
 from agent.util.clocks import format_utc
 from deploy import CommandError
 from deploy.node_programs import hold_program
-from deploy.operations.change.apply_release import ChangeRequest, wait_until_applied
+from deploy.operations.change.apply_release import ChangeRequest, ClusterSession, wait_until_applied
 from deploy.operations.change.eligibility import is_expected_node_active
-from deploy.operations.change.rollout_progress import RolloutMonitor, explain_failed_version
+from deploy.operations.change.failing_standbys import FailingStandbys, describe_failing_standbys
+from deploy.operations.change.rollout_progress import (
+    RolloutMonitor,
+    explain_failed_version,
+    get_version,
+)
 from deploy.operations.nodes.access import call_nodes
 from deploy.operations.stop_start.hold_reports import NodeSurvey
 from deploy.operations.stop_start.resume_node import (
@@ -22,13 +27,15 @@ from deploy.operations.stop_start.resume_node import (
     release_undrained_node,
     wait_until_serving,
 )
-from deploy.operations.stop_start.start_monitor import describe_loss, has_setup_failed
+from deploy.operations.stop_start.start_monitor import describe_loss
 from deploy.operations.stop_start.start_version import start_published_version
 from deploy.release.service_stop import end_stop, get_service_stop
 from deploy.status.cluster_view import ClusterView, Verdict, fetch_cluster_view
+from deploy.status.compat_0_17 import seems_passed_over
 from deploy.status.hints import collect_reason_codes, format_age, format_hint, format_name_list
 from deploy.status.node_view import NodeView
 from deploy.status.version_choice import VersionChoice
+from deploy.status.version_state import VersionState, judge_version
 
 
 class StartResult(NamedTuple):
@@ -36,6 +43,23 @@ class StartResult(NamedTuple):
 
     view: ClusterView
     failure: StartFailure | None = None
+
+
+class CatchUpMonitor(RolloutMonitor):
+    """Waits until each standby has installed the version, or has failed to do so once."""
+
+    def __init__(self, session: ClusterSession) -> None:
+        super().__init__(session)
+        self.failing_standbys = FailingStandbys(awaits_retries=False)
+
+    def accepts_failing_standbys(self, _view: ClusterView, _release: Release) -> bool:
+        """Return True, because `start` has succeeded once clients are served."""
+        return True
+
+    def list_awaited_nodes(self, view: ClusterView, release: Release) -> list[str]:
+        """Return the nodes that have yet to try the installation."""
+        skipped = [node.node for node in view.nodes if seems_passed_over(node)]
+        return [name for name in super().list_awaited_nodes(view, release) if name not in skipped]
 
 
 def is_stop_in_effect(survey: NodeSurvey) -> bool:
@@ -52,7 +76,7 @@ def start_service(survey: NodeSurvey) -> StartResult:
     application = survey.release.application
     if survey.stop.version and application:
         failure = start_published_version(survey, application.version)
-        request = build_catch_up_request(survey)
+        request = CatchUpMonitor(survey.session).build_request()
     else:
         failure = resume_undrained_nodes(survey)
         request = build_failback_request(has_kept_units=bool(survey.stop.kept_units))
@@ -90,25 +114,6 @@ def release_drained_nodes(survey: NodeSurvey) -> None:
     released = call_nodes(survey.session.echo, survey.access, held, release_node, stop.was_outage)
     free_nodes = survey.reports.keys() - held | released.keys()
     survey.publish(lambda release: end_stop(release, free_nodes))
-
-
-def build_catch_up_request(survey: NodeSurvey) -> ChangeRequest:
-    """Return a request that waits until the standbys have installed the version, or have failed."""
-    request = RolloutMonitor(survey.session).build_request()
-
-    def is_fulfilled(view: ClusterView, release: Release) -> bool:
-        nodes = tuple(node for node in view.nodes if not has_dropped_out_of_rollout(node))
-        return request.is_fulfilled(view._replace(nodes=nodes), release)
-
-    return replace(request, is_fulfilled=is_fulfilled)
-
-
-def has_dropped_out_of_rollout(node: NodeView) -> bool:
-    """Return whether a standby's installation has failed, so that the rollout skips it."""
-    progress_codes = collect_reason_codes(node.get_reason_fields("application_due"))
-    # The failure of an earlier version is still reported for a moment after a new turn has begun.
-    has_new_turn = progress_codes == {"application_set_up"}
-    return node.role == "passive" and has_setup_failed(node) and not has_new_turn
 
 
 def add_node_watch(survey: NodeSurvey, request: ChangeRequest) -> ChangeRequest:
@@ -165,7 +170,9 @@ def describe_node_remains(survey: NodeSurvey, node: NodeView) -> Iterator[str]:
         yield f"warning: {node.node} {describe_loss(node)}."
     if node.role == "unknown" or node.node in survey.release.drained:
         return
-    if has_dropped_out_of_rollout(node):
+    if judge_version(node, get_version(survey.release)) == VersionState.PASSED_OVER:
+        return  # `describe_failing_standbys` names this node.
+    if node.role == "passive" and node.has_setup_failed:
         problem = str(node.installation_problem).rstrip(".")
         hint = format_hint(node.get_reason_fields("setup"), node.node)
         yield (
@@ -189,6 +196,7 @@ def describe_remains(survey: NodeSurvey, view: ClusterView) -> Iterator[str]:
     if view.is_reachable:
         for node in view.nodes:
             yield from describe_node_remains(survey, node)
+        yield from describe_failing_standbys(view, get_version(survey.release))
     for node in view.nodes:
         if node.role == "active" and node.stopped_triggers:
             units = format_name_list(node.stopped_triggers)

@@ -13,10 +13,7 @@ from agent.protocol.rollout import APPLICATION_TRIAL_SECONDS
 from agent.util.node_warning import PUBLISH_COMMAND
 from deploy import CommandError
 from deploy.node_programs import hold_program
-from deploy.operations.change.rollout_progress import (
-    ROLLOUT_TIMEOUT_SECONDS,
-    has_version_failed,
-)
+from deploy.operations.change.rollout_progress import ROLLOUT_TIMEOUT_SECONDS
 from deploy.operations.stop_start.hold_reports import NodeSurvey
 from deploy.operations.stop_start.resume_node import (
     StartFailure,
@@ -38,6 +35,7 @@ from deploy.release.service_stop import (
 from deploy.status.failing_nodes import SETUP_UNIT
 from deploy.status.node_view import NodeView
 from deploy.status.version_choice import NO_SHARED_DISK, find_canary_obstacle
+from deploy.status.version_state import VersionState, has_version_failed, judge_version
 
 ABSENCE_SECONDS = 120  # An installation may reboot its node.
 TRIAL_TIMEOUT_SECONDS = 900
@@ -220,11 +218,12 @@ def wait_for_trial(survey: NodeSurvey, name: str, version: str) -> StartFailure 
     while True:
         node = poll_nodes(survey, [name])[name]
         if is_current(survey, node):
-            if has_version_failed(node, survey.release.application):
+            state = judge_version(node, version)
+            if state == VersionState.FAILED:
                 return StartFailure(describe_failed_version(node), locate_errors(survey, name))
             if node.failed_units or node.crashes:
                 return explain_failed_start(survey, node)
-            if node.application == version and (node.serving_seconds or 0) >= required_seconds:
+            if state == VersionState.INSTALLED and (node.serving_seconds or 0) >= required_seconds:
                 return None
             if node.role != "active":  # A loss of quorum, for example, interrupts the trial.
                 survey.watch.progress.report(name, node.reason)

@@ -1,0 +1,322 @@
+"""Give the same sequences of reports to each command that waits for a rollout, in simulated time.
+
+tests/agent/test_application_update.py checks that the agent sends such reports.
+"""
+
+from types import SimpleNamespace
+from typing import NamedTuple
+
+import pytest
+
+from agent.application.failed_setup import FailedSetup
+from agent.config.release import Application
+from deploy.operations.change import apply_release, failing_standbys, rollout_progress
+from deploy.operations.lab import rollout as lab_rollout
+from deploy.operations.publish import strict
+from deploy.operations.stop_start.start_service import CatchUpMonitor, describe_remains
+from deploy.status.cluster_view import ClusterView, Verdict
+from deploy.status.node_view import NodeView, ReleaseStatus
+from tests.deploy.support import fake_cluster
+from tests.support.messages import assert_names
+
+cluster = fake_cluster.cluster
+
+OLD = "1 aaaaaaaa"
+NEW = "2 bbbbbbbb"
+SETUP_ERROR = "setup.sh failed (exit code 1)"
+COMMANDS = ("publish", "strict", "start", "lab up")
+TIMEOUT = 400
+"""The simulation ends here. A command that is still waiting would wait for its whole hour."""
+
+# ---- What a node reports
+
+INSTALLED = {"application": NEW}
+UNREACHABLE = {"role": "unknown", "age_seconds": None, "application": None, "release": None}
+STALE = {"role": "unknown", "reachable": None}
+
+
+def report_progress(code, version=NEW, **fields):
+    reason = {"code": code, "version": version, **fields}
+    return {"rollout_message": f"{code} for {version}", "codes": {"application_due": reason}}
+
+
+def report_failed_setup(progress, version=NEW, *, is_retry_running=False):
+    return progress | {
+        "application": "",
+        "installation_problem": SETUP_ERROR,
+        "unfit_reason": SETUP_ERROR,
+        "failed_setup": FailedSetup(version, is_retry_running),
+        "codes": progress["codes"] | {"setup": {"code": "setup_failed"}},
+    }
+
+
+WAITS = report_progress("application_waits")
+INSTALLS = report_progress("application_set_up") | {"application": ""}
+FAILED = report_progress("application_failed", node="node2")
+RETRIES = report_failed_setup(report_progress("application_set_up", cause={"code": "setup_failed"}))
+OLDER_FAILURE = report_failed_setup(WAITS, "cccccccc")
+AWAITS_ANOTHER_TURN = report_failed_setup(WAITS)
+SKIPPED = report_failed_setup(WAITS) | {"is_passed_over": True}
+SKIPPED_AND_BUSY = report_failed_setup(SKIPPED, is_retry_running=True)
+
+ALONE = INSTALLED | {"successors": ()}
+CUT_OFF = ALONE | {"unreachable_peers": ("node2", "node3")}
+PASSIVE = {"role": "passive", "application": ""}
+DONE = (INSTALLED, INSTALLED, INSTALLED)
+
+
+class Story(NamedTuple):
+    """The reports of the three nodes from each second on, and the exit code and time of each wait.
+
+    The results are in the order of `COMMANDS`. Those for agents of 0.17.0 are the same by default.
+    """
+
+    reports: dict
+    results: tuple
+    results_with_old_agents: tuple = ()
+
+
+def repeat(exit_code, seconds):
+    return ((exit_code, seconds),) * len(COMMANDS)
+
+
+WAITS_IN_VAIN = (1, TIMEOUT)
+ONLY_START_ENDS = (WAITS_IN_VAIN, WAITS_IN_VAIN, (0, 10), WAITS_IN_VAIN)
+UNTIL_LAST_STANDBY = {0: (INSTALLED, INSTALLED, INSTALLS)}
+
+STORIES = {
+    "no fault": Story({0: (WAITS, INSTALLS, WAITS), 20: DONE}, repeat(0, 20)),
+    "version fails": Story(
+        {0: (WAITS, INSTALLS, WAITS), 10: (FAILED, FAILED, FAILED)},
+        ((1, 10), (1, 10), (1, 10), (1, 39)),
+    ),
+    "earlier version has failed": Story(
+        {0: (report_progress("application_failed", "cccccccc"),) * 3, 50: DONE}, repeat(0, 50)
+    ),
+    "standby is drained": Story(
+        {0: (INSTALLED, INSTALLED, WAITS | {"drained": True})}, repeat(0, 0)
+    ),
+    "later release has another version": Story(
+        {
+            0: (WAITS, INSTALLS, WAITS),
+            10: (report_progress("application_waits", f"1{NEW}") | {"generation": 9},) * 3,
+        },
+        ((1, 10), (1, 10), (1, 10), WAITS_IN_VAIN),
+    ),
+    "canary succeeds after 45 s": Story(
+        {0: (WAITS, RETRIES, WAITS), 45: (WAITS, INSTALLS, WAITS), 50: DONE}, repeat(0, 50)
+    ),
+    "canary keeps failing": Story(
+        {0: (WAITS, RETRIES, WAITS), 60: (FAILED, FAILED, FAILED)},
+        ((1, 60), (1, 60), (1, 60), (1, 89)),
+    ),
+    "last standby keeps failing": Story(
+        UNTIL_LAST_STANDBY | {10: (INSTALLED, INSTALLED, SKIPPED)},
+        ((1, 71), (0, 70), (0, 10), (1, 70)),
+        ONLY_START_ENDS,
+    ),
+    "both standbys keep failing": Story(
+        {0: (ALONE, SKIPPED, INSTALLS), 10: (ALONE, SKIPPED, SKIPPED)},
+        ((1, 70), (1, 70), (0, 10), (1, 70)),
+        ONLY_START_ENDS,
+    ),
+    "other standby has the version, but cannot take over": Story(
+        {0: (ALONE, INSTALLED, INSTALLS), 10: (ALONE, INSTALLED, SKIPPED)},
+        ((1, 71), (1, 71), (0, 10), (1, 70)),
+        ONLY_START_ENDS,
+    ),
+    "other standby becomes a successor a moment after its installation": Story(
+        {
+            0: (ALONE, SKIPPED, INSTALLS),
+            100: (ALONE, SKIPPED, INSTALLED),
+            104: (INSTALLED, SKIPPED, INSTALLED),
+        },
+        ((1, 104), (0, 104), (0, 104), (1, 104)),
+        (WAITS_IN_VAIN, WAITS_IN_VAIN, (0, 100), WAITS_IN_VAIN),
+    ),
+    "second try succeeds": Story(
+        UNTIL_LAST_STANDBY | {10: (INSTALLED, INSTALLED, SKIPPED), 20: DONE},
+        ((0, 20), (0, 20), (0, 10), (0, 20)),
+    ),
+    "slow second try succeeds": Story(
+        UNTIL_LAST_STANDBY
+        | {
+            10: (INSTALLED, INSTALLED, SKIPPED),
+            15: (INSTALLED, INSTALLED, SKIPPED_AND_BUSY),
+            200: DONE,
+        },
+        ((0, 200), (0, 200), (0, 10), (0, 200)),
+    ),
+    "third try hangs": Story(
+        UNTIL_LAST_STANDBY
+        | {
+            10: (INSTALLED, INSTALLED, SKIPPED_AND_BUSY),
+            50: (INSTALLED, INSTALLED, SKIPPED),
+            60: (INSTALLED, INSTALLED, SKIPPED_AND_BUSY),
+        },
+        ((1, 71), (0, 70), (0, 10), (1, 70)),
+        ONLY_START_ENDS,
+    ),
+    "standby shows an older failure before its turn": Story(
+        {
+            0: (INSTALLED, INSTALLED, OLDER_FAILURE),
+            100: (INSTALLED, INSTALLED, INSTALLS),
+            120: DONE,
+        },
+        repeat(0, 120),
+        ((0, 120), (0, 120), (0, 0), (0, 120)),
+    ),
+    "standby has failed in an earlier attempt": Story(
+        {0: (INSTALLED, INSTALLED, AWAITS_ANOTHER_TURN), 100: DONE},
+        repeat(0, 100),
+        ((0, 100), (0, 100), (0, 0), (0, 100)),
+    ),
+    "standby is down": Story(
+        {0: (INSTALLED, INSTALLED, UNREACHABLE)}, ((0, 0), (0, 10), (0, 0), WAITS_IN_VAIN)
+    ),
+    "one poll misses a standby": Story(
+        UNTIL_LAST_STANDBY
+        | {10: (INSTALLED, INSTALLED, UNREACHABLE), 11: UNTIL_LAST_STANDBY[0], 50: DONE},
+        ((0, 10), (0, 50), (0, 10), (0, 50)),
+    ),
+    "standbys seem down in single polls": Story(
+        {
+            0: (ALONE, INSTALLS, WAITS),
+            10: (CUT_OFF, INSTALLS, WAITS),
+            11: (ALONE, INSTALLS, WAITS | {"generation": 0}),
+            30: (ALONE, INSTALLS | STALE, WAITS | STALE),
+            31: (ALONE, INSTALLS, WAITS),
+            50: DONE,
+        },
+        repeat(0, 50),
+    ),
+    "first installation fails": Story(
+        {0: (AWAITS_ANOTHER_TURN | PASSIVE,) * 3},
+        (WAITS_IN_VAIN, WAITS_IN_VAIN, WAITS_IN_VAIN, (1, 180)),
+        (WAITS_IN_VAIN, WAITS_IN_VAIN, (0, 13), (1, 180)),
+    ),
+    "correction of the first installation fails": Story(
+        {0: (RETRIES | PASSIVE,) * 3},
+        (WAITS_IN_VAIN, WAITS_IN_VAIN, WAITS_IN_VAIN, (1, 30)),
+        (WAITS_IN_VAIN, WAITS_IN_VAIN, (0, 13), (1, 30)),
+    ),
+}
+
+
+class Replay:
+    """Plays a story to one command, with one poll per second."""
+
+    def __init__(self, cluster, story, *, has_old_agents):
+        self.story = story
+        self.has_old_agents = has_old_agents
+        self.seconds = 0
+        self.lines = []
+        self.session = SimpleNamespace(
+            echo=self.lines.append, state_dir=cluster.state, as_json=False
+        )
+        drained = [
+            f"node{number}"
+            for number, report in enumerate(story.reports[0], start=1)
+            if report.get("drained")
+        ]
+        release = cluster.read_release()
+        self.release = release._replace(application=Application(NEW, ""), drained=drained)
+
+    def monotonic(self):
+        return self.seconds
+
+    def build_node(self, name, report):
+        report = dict(report)
+        generation = report.pop("generation", self.release.generation)
+        fields = {
+            "role": "active" if name == "node1" else "passive",
+            "age_seconds": 0,
+            "reachable": [],
+            "release": ReleaseStatus(generation, generation, []),
+            "application": OLD,
+            "successors": ("node2", "node3"),
+            "is_passed_over": False,
+        } | report
+        if self.has_old_agents:
+            del fields["is_passed_over"]
+            fields.pop("failed_setup", None)
+        return NodeView(name, "1", "", "", reason="", **fields)
+
+    def fetch_view(self, *_):
+        start = max(seconds for seconds in self.story.reports if seconds <= self.seconds)
+        nodes = tuple(map(self.build_node, self.release.nodes, self.story.reports[start]))
+        if nodes[0].role != "active":
+            return ClusterView(Verdict.NO_ACTIVE_NODE, "Not served.", None, (), None, "", nodes)
+        return ClusterView(Verdict.SERVED, "Served.", "node1", ("node1",), "node1", "", nodes)
+
+    def poll_views(self, *_):
+        for self.seconds in range(TIMEOUT + 1):
+            yield self.fetch_view()
+
+    def run(self, command):
+        """Return the exit code of a command's wait, and the second in which the wait has ended."""
+        if command == "lab up":
+            view = lab_rollout.follow_rollout(self.poll_views(), NEW, self.lines.append)
+            is_complete = lab_rollout.is_rollout_complete(view, NEW)
+            self.lines = [] if is_complete else [*lab_rollout.describe_rollout_failure(view, NEW)]
+            return int(not is_complete), self.seconds
+        request = self.build_request(command)
+        view = apply_release.wait_until_applied(self.session, self.release, request)
+        is_complete = apply_release.is_request_complete(view, self.release, request)
+        if command == "start":
+            survey = SimpleNamespace(release=self.release, reports={})
+            self.lines = list(describe_remains(survey, view))
+        else:
+            view = request.select_nodes(view, self.release)
+            self.lines = list(apply_release.describe_result(view, self.release, request))
+        return int(not is_complete), self.seconds
+
+    def build_request(self, command):
+        if command == "publish":
+            return rollout_progress.build_rollout_request(self.session, self.release)
+        monitor_class = CatchUpMonitor if command == "start" else strict.StrictMonitor
+        return monitor_class(self.session).build_request()
+
+
+@pytest.fixture
+def make_replay(cluster, monkeypatch):
+    def make(name, *, has_old_agents=False):
+        replay = Replay(cluster, STORIES[name], has_old_agents=has_old_agents)
+        for module in (apply_release, failing_standbys, rollout_progress, lab_rollout, strict):
+            monkeypatch.setattr(module, "time", replay)
+        # These two stand for the network.
+        monkeypatch.setattr(apply_release, "fetch_cluster_view", replay.fetch_view)
+        monkeypatch.setattr(apply_release, "poll_cluster_views", replay.poll_views)
+        monkeypatch.setattr(lab_rollout, "is_lab_full", lambda: False)  # A lab may be running.
+        return replay
+
+    return make
+
+
+@pytest.mark.parametrize("has_old_agents", [False, True], ids=["current", "0.17.0"])
+@pytest.mark.parametrize("name", STORIES)
+def test_each_command_ends_as_the_table_says(make_replay, name, has_old_agents):
+    story = STORIES[name]
+    expected = (has_old_agents and story.results_with_old_agents) or story.results
+    results = {
+        command: make_replay(name, has_old_agents=has_old_agents).run(command)
+        for command in COMMANDS
+    }
+    assert results == dict(zip(COMMANDS, expected, strict=True))
+
+
+@pytest.mark.wording
+@pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.parametrize(
+    ("name", "facts"),
+    [
+        ("last standby keeps failing", [f"A failover to version {NEW}", "node2 can take over"]),
+        ("both standbys keep failing", [f"No failover to version {NEW}", "node2 cannot take over"]),
+    ],
+)
+def test_each_command_names_the_failing_standbys_and_the_effect(make_replay, command, name, facts):
+    replay = make_replay(name)
+    replay.run(command)
+    output = "\n".join(replay.lines)
+    assert_names(output, "keeps retrying", SETUP_ERROR, "shell node3 -- cat", *facts)
+    assert output.count("node3 cannot take over") == 1
