@@ -1,5 +1,7 @@
 """Roll out new application versions in simulated clusters."""
 
+import os
+
 import pytest
 
 from tests.protocol.simulate import is_backing_off
@@ -9,6 +11,7 @@ from tests.protocol.support.clusters import AGENT, seeds
 from tests.protocol.support.releases import NEW_BUILD
 from tests.protocol.support.rollouts import (
     OUTAGE_SECONDS,
+    SERVICE,
     make_rollout_cluster,
 )
 from tests.support.messages import names
@@ -35,6 +38,37 @@ def test_new_version_is_tested_on_one_node_before_others_install_it(seed, make_r
     assert [*began] == [first, last, *rest]
     assert began[last] - began[first] > AGENT.APPLICATION_TRIAL_SECONDS
     assert simulation.active_history() == ["node1", first, "node1"], simulation.rollout_log
+
+
+@seeds(1, 10)
+def test_node_begins_installation_within_a_few_cycles_of_its_order(seed, make_rollout_cluster):
+    """A majority must hear of the step first, but no node waits for the end of its pass."""
+    simulation = make_rollout_cluster(seed)
+    simulation.publish_all(2, "two")
+    simulation.run_for(600)
+    ordered_at = {}
+    waits = {}
+    for at, name, *fields in simulation.rollout_log:
+        if fields[0] == "sets up":
+            waits.setdefault(name, at - ordered_at[name])
+        else:
+            ordered_at.setdefault(AGENT.RolloutStep(*fields).node, at)
+    assert len(waits) == len(simulation.order)
+    assert max(waits.values()) <= 4 * SERVICE.look_seconds, simulation.rollout_log
+
+
+@seeds(1, 10)
+def test_installation_begins_as_soon_as_an_earlier_setup_has_ended(seed, make_rollout_cluster):
+    simulation = make_rollout_cluster(seed)
+    running_flag = simulation.paths["node2"].config_dir / "setup.tries"
+    running_flag.touch()
+    os.utime(running_flag, (AGENT.time.time(),) * 2)
+    simulation.publish_all(2, "two")
+    simulation.run_for(60 + 2 * seed)
+    assert simulation.installed_version("node2") == "one"
+    running_flag.unlink()
+    simulation.run_for(2 * SERVICE.look_seconds)
+    assert simulation.installed_version("node2") == "two"
 
 
 RARE_FAULTS = [pytest.param(how, marks=pytest.mark.long) for how in ("fails", "ends", "hangs")]
