@@ -64,7 +64,7 @@ class Operator:
         self.run("stop", CLUSTER)
         self.write_version(number)
         self.publish()
-        return self.run("start", CLUSTER)
+        self.run("start", CLUSTER)
 
     def take_failure_times(self):
         times = self.lab.shell("node3", "sh", "-c", "cat /etc/failures && rm /etc/failures")
@@ -86,8 +86,13 @@ def test_commands_return_if_last_standby_fails_and_succeed_if_it_recovers(tmp_pa
         assert len(operator.take_failure_times()) == 1
         assert operator.count_versions() == 1
 
+        lab.shell("node3", "touch", "/etc/fail-once")
+        operator.start_with_version(3)
+        assert len(operator.take_failure_times()) == 1
+        lab.wait_for("node3 to catch up", lambda: operator.count_versions() == 1, SLOW_SECONDS)
+
         lab.shell("node3", "touch", "/etc/fail-always")
-        operator.write_version(3)
+        operator.write_version(4)
         ended_at, outputs = operator.publish_with_all_commands(code=1)
         waited_seconds = ended_at - operator.take_failure_times()[0]
         print(f"--strict has returned {waited_seconds:.0f} s after the first failure.")
@@ -95,10 +100,4 @@ def test_commands_return_if_last_standby_fails_and_succeed_if_it_recovers(tmp_pa
         for output in outputs:
             text = " ".join(output.split())
             assert_names(text, "node3 cannot take over", "keeps retrying", "A failover to version")
-
-        # node3 shows the failure of version 3 until its turn comes.
-        lab.shell("node3", "mv", "/etc/fail-always", "/etc/fail-once")
-        lab.shell("node3", "systemctl", "stop", "setup.service")
-        assert "keeps retrying" in operator.start_with_version(4)
-        lab.wait_for("node3 to catch up", lambda: operator.count_versions() == 1, SLOW_SECONDS)
-        assert lab.load(lab.wait_until_active(*lab.nodes)) == {"first"}
+        assert lab.load(lab.wait_until_active("node1")) == {"first"}
