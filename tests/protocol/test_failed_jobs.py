@@ -9,19 +9,12 @@ from tests.protocol.support import clusters
 from tests.protocol.support.clusters import AGENT, DEFAULT_PACE, seeds
 from tests.protocol.support.jobs import JobReports
 from tests.protocol.support.old_releases import replace_agent
-from tests.protocol.support.recent_releases import Agent010, PreviousAgent
-from tests.support.released import COMMIT_0_16
+from tests.protocol.support.recent_releases import Agent010, Agent016
 
 SERVICE = replace(
     DEFAULT_PACE, pause_seconds=5, stop_seconds=10, apache_refuses=False, extra_units=(JOB_TIMER,)
 )
 FAILED = "unit_failed"
-
-
-class Agent016(PreviousAgent):
-    """The last agent that drops the failed runs from the record."""
-
-    commit = COMMIT_0_16
 
 
 def start_cluster(directory, seed=1, old=(), release=Agent016):

@@ -41,6 +41,7 @@ from tests.protocol.support.recent_releases import (
     Agent0141,
     Agent0142,
     Agent015,
+    Agent016,
     PreviousAgent,
 )
 from tests.protocol.support.releases import make_release
@@ -198,6 +199,7 @@ def simulate_mixed_cluster(seed, seconds, agent=AGENT, release=Agent02, stop_sec
         pytest.param(Agent0141, 10, marks=pytest.mark.long),
         pytest.param(Agent0142, 10, marks=pytest.mark.long),
         pytest.param(Agent015, 10, marks=pytest.mark.long),
+        pytest.param(Agent016, 10, marks=pytest.mark.long),
         (PreviousAgent, 0),
         (PreviousAgent, 10),
     ],
