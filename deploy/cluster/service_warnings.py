@@ -10,6 +10,7 @@ from deploy.cluster.service import Service, find_url_port
 from deploy.util.files import expand_user_path
 
 APT_SOURCE_PATHS = ("/etc/apt/sources.list", "/etc/apt/sources.list.d")
+MAX_TESTED_UNITS = 50
 LOOPBACK_PATTERN = re.compile(r"\blocalhost\b|\b127\.0\.0\.1\b")
 
 
@@ -24,6 +25,13 @@ def review_service(service: Service | None, balancer_addresses: Iterable[str]) -
             " distribution's version, and a later update may replace it with the source's. Add the"
             " source and install its packages in a setup script instead: see"
             " docs/servers.md#packages-from-another-apt-source."
+        )
+    if len(service.units) > MAX_TESTED_UNITS:
+        yield (
+            f"warning: {service.config.locate('units')}: `units` has {len(service.units)} entries,"
+            f" but the cluster is tested with at most {MAX_TESTED_UNITS}. A slow systemd may keep a"
+            " standby from taking over. Use a VM size that is not burstable, and test a failover"
+            " with `active-passive drill`: see docs/measurements.md#large-services."
         )
     for address in dict.fromkeys(balancer_addresses):
         if address and is_check_sent_to(service.check, address):

@@ -118,3 +118,13 @@ def test_examples_get_no_warning():
     assert configs
     for config in configs:
         assert list_warnings(config, LOAD_BALANCER_IP, "10.0.0.254") == []
+
+
+@pytest.mark.parametrize(("count", "warnings"), [(50, 0), (51, 1)])
+def test_service_with_more_units_than_are_tested_gets_warning(tmp_path, count, warnings):
+    config = tmp_path / "cluster.toml"
+    config.write_text(f"[service]\nunits = {[f'worker{number}' for number in range(count)]}\n")
+    messages = list_warnings(config)
+    assert len(messages) == warnings
+    for message in messages:
+        assert_names(message, "cluster.toml", "51", "50")
