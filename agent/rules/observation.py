@@ -25,6 +25,7 @@ class Observation(NamedTuple):
     effect_result: EffectResult = EffectResult()
     service: ServiceStatus = ServiceStatus()  # This is the status as of the last poll.
     frozen_disk_term: str = ""  # The term whose lease expired while the disk was frozen, if any.
+    systemd_fault: Reason | None = None  # How systemd is to blame if the lease ends now.
 
 
 class CycleView(NamedTuple):

@@ -48,6 +48,7 @@ from agent.runtime.local_context import (
 )
 from agent.runtime.local_node import LocalNode, load_local_node
 from agent.runtime.peer_client import PeerClient, format_node_url
+from agent.runtime.systemd_waits import START_TIMEOUT_REASON, SYSTEMD_WAIT_REASON, SYSTEMD_WAITS
 from agent.service.controller import ServiceController
 from agent.service.status import ServiceState
 from agent.update.trial import RELEASE_CHECK_TASK
@@ -121,16 +122,28 @@ class EffectExecutor:
             probe_exists=self._counts_as_having_probe(),
             frozen_disk_term=read_frozen_disk_term(self.paths),
             service=self.service.status,
+            systemd_fault=self._find_systemd_fault(now),
         )
+
+    def _find_systemd_fault(self, now: float) -> Reason | None:
+        """Return how systemd is to blame if this node loses its lease now, or None."""
+        if self.service.starter.has_timed_out(self.term):
+            return START_TIMEOUT_REASON
+        if SYSTEMD_WAITS.has_waited_since(now - self.context.timing.lease_seconds):
+            return SYSTEMD_WAIT_REASON
+        return None
 
     def _counts_as_having_probe(self) -> bool:
         """Return whether this node has, or is entitled to, the load balancer's health probe file.
 
         An elected node is entitled to the file until it is demoted. The file itself may be missing:
         it is created only once the service runs, and is restored if another program deletes it.
+
+        A node whose systemd hangs during the start forfeits the file. It then stops renewing its
+        lease, so that another node need not wait for `start_seconds`.
         """
         if self.role in STARTING_OR_SERVING:
-            return not self.has_term_ended()
+            return not self.has_term_ended() and not self.service.starter.has_timed_out(self.term)
         return self.paths.probe.exists()
 
     def has_term_ended(self) -> bool:
@@ -189,7 +202,8 @@ class EffectExecutor:
             case Advertise(markers):
                 self.advertise(markers)
             case StartService() | RetryUnits() | PauseTriggers() | ResumeTriggers():
-                self.control_service(effect)
+                with SYSTEMD_WAITS.measure():
+                    self.control_service(effect)
             case ExtendLease(until_seconds):
                 self.extend_lease(until_seconds)
             case Sleep(seconds):
@@ -363,8 +377,8 @@ class EffectExecutor:
         The lease ends at `fence_at` (monotonic clock), and Apache fails the load balancer's health
         probe from `probe_expires_at` (wall clock).
 
-        If systemd was too busy to accept the request to start the service, that start is pending,
-        and a renewal retries it.
+        If systemd has not accepted the request to start the service, that start is pending, and a
+        renewal retries it.
         """
         if not self.can_renew_lease(fence_at):
             self._cancel_pending_start()
@@ -373,21 +387,22 @@ class EffectExecutor:
         self.write_lease_files(fence_at, probe_expires_at)
         if must_restore_probe:
             return self.create_probe(fence_at)  # The next renewal retries any pending start.
-        self._retry_pending_start(fence_at)
-        # The other nodes may have been drained only after the promotion.
-        is_starting = self.role == RolePhase.STARTING and not self.service.is_status_outdated
-        if is_starting and self._are_peers_drained():
-            self.service.start_early_sentinels()
+        if self.role == RolePhase.STARTING:
+            with SYSTEMD_WAITS.measure():
+                self._continue_start(fence_at)
         return not self._was_demoted_meanwhile()
 
-    def _retry_pending_start(self, fence_at: float) -> None:
-        """Start the service if systemd was too busy to accept the previous request."""
-        if self.service.pending_start_term:
-            term = self.service.pending_start_term
+    def _continue_start(self, fence_at: float) -> None:
+        """Pass a renewed lease on to the start of the service, and retry a failed start."""
+        self.service.starter.set_deadline(fence_at)
+        if term := self.service.pending_start_term:
             self.service.start_service(term, fence_at, is_alone=self._are_peers_drained())
+        # The other nodes may have been drained only after the promotion.
+        elif not self.service.is_status_outdated and self._are_peers_drained():
+            self.service.start_early_sentinels()
 
     def _cancel_pending_start(self) -> None:
-        """Give up retrying a start of the service that systemd was too busy to accept."""
+        """Give up retrying a start of the service that systemd has not accepted."""
         self.service.pending_start_term = 0
 
     def _was_demoted_meanwhile(self) -> bool:
@@ -406,7 +421,8 @@ class EffectExecutor:
         is allowed to pass the probe.
         """
         write_lease_deadlines(self.paths, self.term, fence_at, self.context.timing.kill_seconds)
-        ensure_keeper(self.paths, self.term)
+        with SYSTEMD_WAITS.measure():
+            ensure_keeper(self.paths, self.term)
         self._stage_probe()
         write_probe_expiry(self.paths, probe_expires_at)
 

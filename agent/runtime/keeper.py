@@ -58,14 +58,25 @@ def is_process_running(pid: str) -> bool:
     return True
 
 
+def read_keeper_pid(paths: Paths, term: int) -> str:
+    """Return the process ID of this term's keeper, or "" if that has not started."""
+    # The keeper writes "TERM PID" to this file when it starts.
+    keeper_term, _, pid = (read_optional_text(paths.keeper) or "").strip().partition(" ")
+    return pid if keeper_term == str(term) else ""
+
+
+def is_keeper_stopping(paths: Paths, term: int) -> bool:
+    """Return whether this term's keeper has fenced the node, and is still stopping the service."""
+    return paths.stopping_flag.exists() and is_process_running(read_keeper_pid(paths, term))
+
+
 def has_keeper_started(paths: Paths, term: int) -> bool:
     """Return whether the keeper, the process that enforces this term's lease, has started.
 
     If it has started and died since, demote the node and raise `OSError`.
     """
-    # The keeper writes "TERM PID" to this file when it starts.
-    keeper_term, _, pid = (read_optional_text(paths.keeper) or "").strip().partition(" ")
-    if keeper_term != str(term) or not pid:
+    pid = read_keeper_pid(paths, term)
+    if not pid:
         return False
     if not is_process_running(pid):
         demote_node(paths)
@@ -102,7 +113,7 @@ def ensure_keeper(paths: Paths, term: int) -> None:
     deadline = time.monotonic() + SYSTEMD_COMMAND_TIMEOUT_SECONDS
     while not has_keeper_started(paths, term):
         if time.monotonic() > deadline:
-            raise OSError("the fencing process that enforces the lease did not start")
+            raise OSError("systemd did not start the fencing process that enforces the lease")
         time.sleep(0.005)
 
 

@@ -25,6 +25,7 @@ from agent.config.settings import (
 )
 from agent.config.timing import BASE_TIMING_SETTINGS, timing_settings
 from agent.protocol.state_store import load_state
+from agent.service.loaded_units import LOADED_UNITS
 from agent.service.query import refresh_service_status
 from agent.service.records import known_units
 from agent.service.status import INACTIVE_STATES
@@ -209,7 +210,10 @@ def try_begin_file_trial(
         raise BusyError(
             "cannot update the agent's scripts and systemd units while this node is active"
         )
-    if refresh_service_status(paths, known_units(paths)).state not in INACTIVE_STATES:
+    service_units = known_units(paths)
+    if service_units:
+        LOADED_UNITS.keep(paths)  # The agent, which otherwise sees to that, has exited.
+    if refresh_service_status(paths, service_units).state not in INACTIVE_STATES:
         raise BusyError(
             "cannot update the agent's scripts and systemd units while the service is running"
         )

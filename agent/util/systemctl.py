@@ -11,16 +11,25 @@ from agent.util.programs import ProgramError, ProgramTimeoutError, run_program
 
 # The commands of a promotion or a demotion block the election cycle, so this timeout is short.
 SYSTEMD_COMMAND_TIMEOUT_SECONDS = 2.0
-SYSTEMD_QUERY_TIMEOUT_SECONDS = 5.0  # This applies to `systemctl show`.
+SYSTEMD_QUERY_TIMEOUT_SECONDS = 5.0  # Queries run in the background.
 SYSTEMCTL_VARIABLES = {
     "TZ": "UTC",  # Times in other zones cannot be parsed unambiguously.
     "LC_ALL": "C",  # Any other locale makes each call load a dozen files.
 }
 
 
-def run_systemd_command(*argv: str) -> str:
+class SystemdTimeoutError(OSError):
+    """systemd has not answered in time. It may still carry out the command."""
+
+
+def choose_systemd_timeout(argv: tuple[str, ...]) -> float:
+    """Return the default timeout of a command line, in seconds."""
+    return SYSTEMD_QUERY_TIMEOUT_SECONDS if "show" in argv else SYSTEMD_COMMAND_TIMEOUT_SECONDS
+
+
+def run_systemd_command(*argv: str, timeout_seconds: float | None = None) -> str:
     """Run a systemd tool and return its output. Raise `OSError` if it fails or times out."""
-    timeout = SYSTEMD_QUERY_TIMEOUT_SECONDS if "show" in argv else SYSTEMD_COMMAND_TIMEOUT_SECONDS
+    timeout = timeout_seconds or choose_systemd_timeout(argv)
     try:
         return run_program(
             *argv,
@@ -30,7 +39,7 @@ def run_systemd_command(*argv: str) -> str:
             variables=SYSTEMCTL_VARIABLES if argv[0] == "systemctl" else None,
         )
     except ProgramTimeoutError:
-        raise OSError(f"systemd did not respond within {timeout:g} s") from None
+        raise SystemdTimeoutError(f"systemd did not respond within {timeout:g} s") from None
     except ProgramError as error:
         # This message is published, and the other arguments may be private or very long.
         command = " ".join(argv[:2])

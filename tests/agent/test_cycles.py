@@ -270,11 +270,13 @@ def test_stopping_service_cancels_its_pending_start(node):
     executor, _ = loader.create_executor(loader.Identity("node1", ""), settings, None, node.paths)
     node.systemd.verbs_to_drop = ["start"]
     executor.service.start_service(7, loader.read_raw_clock() + 5)
+    assert executor.service.collect_start()
     assert executor.service.pending_start_term == 7
     assert node.paths.start_allowed_flag.exists()
     node.systemd.start(loader.STOP_UNIT)
     executor.service.start_service(7, loader.read_raw_clock() + 5)
-    assert executor.service.pending_start_term == 0
+    assert executor.service.collect_start()
+    assert not node.paths.start_allowed_flag.exists()
     assert node.systemd.units[loader.ACTIVE_TARGET] == "inactive"
 
 

@@ -36,21 +36,17 @@ def write_program(path, script):
     path.chmod(0o755)
 
 
-def call_systemd(address, clock, *argv):
+def call_systemd(address, clock, *argv, timeout_seconds=None):
     """Replace `run_systemd_command` in a run's process, by forwarding calls to the fake."""
     report_blocking_call(argv)
     with Client(address) as connection:
         connection.send(argv)
         late_seconds, output = connection.recv()
-    limit_seconds = (
-        loader.SYSTEMD_QUERY_TIMEOUT_SECONDS
-        if "show" in argv
-        else loader.SYSTEMD_COMMAND_TIMEOUT_SECONDS
-    )
+    limit_seconds = timeout_seconds or loader.choose_systemd_timeout(argv)
     if late_seconds:
         clock.wait(min(late_seconds, limit_seconds))
     if late_seconds > limit_seconds:
-        raise OSError(f"systemd did not respond within {limit_seconds:g} s")
+        raise loader.SystemdTimeoutError(f"systemd did not respond within {limit_seconds:g} s")
     if isinstance(output, OSError):
         raise output
     if callable(output):
@@ -115,8 +111,10 @@ class Systemd:
         """Delay all responses until `seconds` from now."""
         self.busy_until = loader.read_boot_clock() + seconds
 
-    def execute(self, program, verb, *argv):
+    def execute(self, program, verb, *argv, timeout_seconds=None):  # noqa: ARG002
         """Execute a command, and return its output."""
+        if any(loader.KEEP_LOADED_PREFIX in word for word in argv):
+            return self._change_referring_units(program, verb, *argv)
         pages = " ".join(page.name for page in self._find_document_root().iterdir())
         call = " ".join([program, verb, *argv]) if program == "systemctl" else program
         (self.queries if verb == "show" else self.calls).append((call, pages))
@@ -141,6 +139,19 @@ class Systemd:
         verbs |= {"reset-failed": self._reset_failed, "daemon-reload": self._reload}
         verbs["cat"] = lambda _, name: self.unit_files.get(name, "")
         return verbs[verb](*argv) if verb in verbs else self._accept_other_command(verb, *argv)
+
+    def _change_referring_units(self, program, verb, *argv):
+        """Start or stop the units that keep the service's units loaded."""
+        directory = Path(self.paths.root, "run/systemd/transient")
+        directory.mkdir(parents=True, exist_ok=True)
+        if program == "systemd-run":
+            (name,) = (word.removeprefix("--unit=") for word in argv if word.startswith("--unit="))
+            (directory / name).touch()
+        else:
+            assert verb == "stop"
+            for path in directory.glob(*argv):
+                path.unlink()
+        return ""
 
     def _find_document_root(self):
         """Return the document root, which changes once the cluster has its own Apache."""
@@ -228,7 +239,7 @@ class Systemd:
     def _start(self, mode, name, *others):
         """Start one unit, active.target with all its units, or the unit that stops them."""
         assert mode == "--no-block"
-        if name == loader.WITHOUT_DEPENDENCIES:
+        if name == loader.WITHOUT_DEPENDENCIES or name.startswith("wanted@"):
             assert all(other.startswith("wanted@") for other in others)
             return ""
         if name in self.units.keys() - {TARGET, STOP}:

@@ -8,7 +8,7 @@ import threading
 import traceback
 
 SAFETY_FUNCTIONS = {"demote_node", "ensure_keeper", "replace_agent"}
-"""Safety depends on the answers that these get. The fencing rehearsal calls `ensure_keeper`."""
+"""Safety depends on the answers that these get."""
 
 ACTIVE_NODE_FUNCTIONS = {
     "start_service",

@@ -86,6 +86,7 @@ def start(term):
     service = make_executor().service
     service.status = loader.refresh_service_status(paths, service.units)
     service.start_service(term, loader.read_raw_clock() + 60)
+    loader.SYSTEMD_QUEUE.advance(60)
 
 def serve():
     service = make_executor().service

@@ -2,7 +2,9 @@
 
 import functools
 
-from tests.protocol.simulator.systemd import SystemdQueries
+from tests.protocol.simulator.systemd import InstantStatus, SystemdQueries
+
+PROMPT_START_SECONDS = 0.2  # A quicker start ends before the agent's next poll.
 
 
 class Executor(SystemdQueries):
@@ -151,8 +153,11 @@ class Executor(SystemdQueries):
         node.job_timer_paused = False
         self.reset_failed_job(node.name)
         node.target_started_at = self.now
-        # The agent waits for three commands, which together take as long as two queries.
-        yield min(2 * self._draw_query_seconds(node), self.agent.SYSTEMD_COMMAND_TIMEOUT_SECONDS)
+        seconds = 2 * self._draw_query_seconds(node)  # The commands take as long as two queries.
+        if seconds > PROMPT_START_SECONDS and not isinstance(process.service, InstantStatus):
+            self._start_in_background(process, seconds)
+            return
+        yield min(seconds, self.agent.SYSTEMD_COMMAND_TIMEOUT_SECONDS)
         process.service.pending_start_term = 0
         if node.raw_clock(self.now) >= effect.fence_at:
             raise OSError("too late to start")
@@ -160,3 +165,16 @@ class Executor(SystemdQueries):
         if node.may_start:  # Otherwise the fence has already revoked the permission.
             self._start_target(node)
         yield self._draw_write_seconds()
+
+    def _start_in_background(self, process, seconds):
+        """Let the start reach systemd later, whatever has become of the lease and of the agent."""
+        node = process.node
+        node.sends_start_in_lifetime = node.lifetime_id
+        process.service.pending_start_term = 0
+
+        def deliver():
+            node.sends_start_in_lifetime = None
+            if node.may_start:
+                self._start_target(node)
+
+        self.at(self.now + min(seconds, self.agent.SYSTEMD_QUERY_TIMEOUT_SECONDS), deliver, node)

@@ -449,8 +449,8 @@ DECISIONS = by_name(
     ),
     Mutation(
         "detect_lease_loss",
-        "Demotion(PROBE_GONE_REASON, is_failure=True)",
-        "Demotion(PROBE_GONE_REASON)",
+        "Demotion(view.observation.systemd_fault or PROBE_GONE_REASON, is_failure=True)",
+        "Demotion(view.observation.systemd_fault or PROBE_GONE_REASON)",
         name="a missing probe does not count as a failure",
     ),
     Mutation(

@@ -1,0 +1,145 @@
+"""Tests for a node whose systemd is slow to start the service, or to answer queries."""
+
+import pytest
+
+from tests.agent.support import loader
+from tests.agent.support.node_warnings import read_warnings
+from tests.agent.test_service import read_demotion_codes
+
+pytestmark = pytest.mark.slow
+
+PERIOD = 20
+CYCLE = 2
+UNITS = [f"worker{number}.service" for number in range(25)]
+
+
+def open_with_units(open_node, me):
+    node = open_node(me=me, period=PERIOD, cycle_seconds=CYCLE)
+    for unit in UNITS:
+        node.join_unit(unit)
+    node.advance_to_phase(0.02)
+    return node
+
+
+@pytest.fixture
+def world(open_node):
+    """Return node1, for which both peers vote."""
+    return open_with_units(open_node, "node1")
+
+
+@pytest.fixture
+def standby(open_node):
+    """Return node2, while node1 is active."""
+    node = open_with_units(open_node, "node2")
+    node.set_peer_active("node1")
+    node.start_as_passive()
+    return node
+
+
+def delay_calls(world, text, seconds):
+    world.systemd.delay_call = lambda call: seconds if text in call else 0
+
+
+def list_starts(world):
+    return [call for call, _ in world.systemd.calls if call.startswith("systemctl start")]
+
+
+def test_start_that_takes_longer_than_the_lease_does_not_cost_it(world):
+    delay_calls(world, "systemctl start", 4)
+    world.run()
+    world.run()
+    assert world.is_active
+    assert len(world.systemd.keepers) == 1
+    assert world.read_state()["failures"] == 0
+
+
+def test_node_whose_systemd_hangs_in_the_start_gives_up_and_blames_systemd(world):
+    delay_calls(world, "active.target wanted@", 60)
+    demoted_after = []
+    began_at = loader.read_boot_clock()
+
+    def record_demotion():
+        if loader.is_lease_revoked(world.paths) and world.systemd.keepers:
+            demoted_after.append(loader.read_boot_clock() - began_at)
+
+    world.before_each_response("node2", record_demotion)
+    world.run()
+    assert demoted_after[0] < 10
+    assert "systemd" in world.read_state()["trouble"]
+    assert "too_few_votes" not in read_demotion_codes(world)
+
+
+def test_lease_that_expires_while_the_agent_waits_for_systemd_blames_systemd(world):
+    delay_calls(world, "set-environment", 60)
+    world.before_each_response("node2", lambda: lose_peers_after_promotion(world))
+    world.run()
+    assert "systemd" in world.read_state()["trouble"]
+    assert world.systemd.started == []
+
+
+def lose_peers_after_promotion(world):
+    """Real peers cannot renew their votes for a node that publishes no request meanwhile."""
+    if world.systemd.keepers:
+        world.take_offline(*world.peers)
+
+
+def test_no_further_start_is_sent_after_a_demotion(world):
+    delay_calls(world, "active.target wanted@", 4.9)
+    world.before_each_response("node2", lambda: lose_peers_after_promotion(world))
+    world.systemd.stop_seconds = 5
+    world.run()
+    assert len([call for call in list_starts(world) if "wanted@" in call]) == 1
+
+
+def test_units_are_unloaded_between_their_reset_and_their_start(world):
+    """Otherwise `OnBootSec=` would not fire in a second term after a unit had failed."""
+    calls = []
+    world.systemd.delay_call = lambda call: calls.append(call) or 0
+    world.run()
+    verbs = [call.split()[1] for call in calls if call.startswith("systemctl")]
+    verbs = [verb for verb in verbs if verb in ("reset-failed", "stop", "start")]
+    assert list(dict.fromkeys(verbs)) == ["reset-failed", "stop", "start"]
+
+
+def time_out_most_queries(world):
+    """Let two of three queries time out, so that the state is never unknown for 30 s."""
+    queries = world.systemd.queries
+    world.systemd.delay_call = lambda call: 60 if " show " in call and len(queries) % 3 else 0
+
+
+def test_standby_whose_queries_keep_timing_out_warns_until_they_stop(standby):
+    time_out_most_queries(standby)
+    standby.run()
+    standby.run()
+    warnings = read_warnings(standby)
+    assert "service_unknown" not in warnings
+    assert not warnings["systemd_slow"].get("blocks_takeover")
+
+    standby.systemd.delay_call = lambda _: 0
+    standby.advance_clock(120)
+    standby.run()
+    assert "systemd_slow" not in read_warnings(standby)
+
+
+def test_single_timeout_causes_no_warning(standby):
+    standby.systemd.stay_busy(7)
+    standby.run()
+    standby.run()
+    assert "systemd_slow" not in read_warnings(standby)
+
+
+def begin_installation(world):
+    world.paths.setup_checksums.touch()
+
+
+def begin_os_update(world):
+    (world.paths.config_dir / "patched").write_text(f"{int(loader.time.time())} installs\n")
+
+
+@pytest.mark.parametrize("begin", [begin_installation, begin_os_update])
+def test_timeouts_during_an_update_cause_no_warning(standby, begin):
+    begin(standby)
+    time_out_most_queries(standby)
+    standby.run()
+    standby.run()
+    assert "systemd_slow" not in read_warnings(standby)
