@@ -163,6 +163,7 @@ class EffectExecutor:
         `rules` is a coroutine that does no I/O. It yields either a finished cycle's result, or a
         request for I/O such as "poll the peers".
         """
+        self.service.keeps_units_loaded = True
         with contextlib.suppress(StopIteration):
             step = next(rules)
             while True:

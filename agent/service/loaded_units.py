@@ -13,6 +13,7 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
+from agent.service.records import known_units
 from agent.service.systemd import ACTIVE_TARGET
 from agent.util.paths import Paths
 from agent.util.systemctl import SYSTEMD_QUERY_TIMEOUT_SECONDS, run_systemd_command
@@ -61,9 +62,9 @@ class LoadedUnits:
 
 
 def start_referring_unit(paths: Paths) -> None:
-    """Start this process's unit that refers to `active.target`, unless it runs already."""
+    """Start this process's unit that refers to `active.target`, if it is needed and missing."""
     name = f"{KEEP_LOADED_PREFIX}{os.getpid()}.service"
-    if Path(paths.root, "run/systemd/transient", name).exists():
+    if Path(paths.root, "run/systemd/transient", name).exists() or not known_units(paths):
         return
     run_systemd_command(
         "systemd-run",

@@ -210,10 +210,8 @@ def try_begin_file_trial(
         raise BusyError(
             "cannot update the agent's scripts and systemd units while this node is active"
         )
-    service_units = known_units(paths)
-    if service_units:
-        LOADED_UNITS.keep(paths)  # The agent, which otherwise sees to that, has exited.
-    if refresh_service_status(paths, service_units).state not in INACTIVE_STATES:
+    LOADED_UNITS.keep(paths)  # The agent, which otherwise sees to that, has exited.
+    if refresh_service_status(paths, known_units(paths)).state not in INACTIVE_STATES:
         raise BusyError(
             "cannot update the agent's scripts and systemd units while the service is running"
         )

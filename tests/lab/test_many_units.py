@@ -82,6 +82,7 @@ def test_node_with_fifth_of_core_takes_over_hands_over_and_passes_trial(tmp_path
         move_to(lab, "node3")
 
         lab.power_on("node1")
+        run_slow_command("switchover", "off", CLUSTER)
         published_at = time.time()
         publish_agent(LATER_AGENT)
         wait_for_agent(lab, LATER_AGENT, ["node2"])
@@ -99,7 +100,8 @@ def test_largest_service_fails_over_moves_and_gets_new_version_and_agent(tmp_pat
         move_to(lab, "node3")
         lab.power_on("node1")
 
-        run_slow_command("switchover", "--to", "node1", CLUSTER)
+        run_slow_command("switchover", "off", CLUSTER)
+        lab.fail_back()
         published_at = time.time()
         (tmp_path / "index.html").write_text("second\n")
         lab.publish()
