@@ -150,6 +150,14 @@ def test_run_that_fell_due_as_own_timer_started_is_reported_unless_it_ran_late(
     assert bool(take_over_and_read_warning(world, now + 30)) == is_reported
 
 
+def test_run_that_fell_due_and_that_own_timer_still_awaits_is_not_reported(world):
+    """`AccuracySec=` lets systemd delay even a run that is overdue."""
+    now = int(loader.time.time())
+    set_timer_due(world, now + 30)
+    set_start_times(world, now + 30, timer_waited_seconds=0, job_start=0)
+    assert take_over_and_read_warning(world, now + 30) == ""
+
+
 def test_later_run_does_not_hide_one_that_was_due_before_the_promotion(world):
     now = int(loader.time.time())
     set_timer_due(world, now + HOUR)
