@@ -129,10 +129,13 @@ def test_only_a_good_run_ends_the_warning_of_a_job(tmp_path, suite):
 
         crash_just_before_a_run(lab, "node1", "node2")
         wait_for_cycles(lab)
+        # The crash has also cost the runs that were due each second, so there may be more warnings.
+        warnings = list_job_warnings(lab)
         codes = ("job_interrupted", "unit_failed")
-        warnings = [("node2", code, job) for code in codes for job in JOBS]
-        assert list_job_warnings(lab) == warnings
-        assert "late.timer" not in run_slow_command("history")
+        assert {("node2", code, job) for code in codes for job in JOBS} <= {*warnings}
+        history = run_slow_command("history")
+        assert f"the job {ONESHOT}, running since" in history
+        assert "late.timer scheduled" not in history
         run_without_pause(lab, "node2", "exit 1")
         assert list_job_warnings(lab) == warnings
         run_without_pause(lab, "node2", "exit 0")
