@@ -62,8 +62,8 @@ def test_timers_fire_in_each_term_and_standby_runs_no_unit(tmp_path, suite):
         for name in ("node2", "node1"):
             assert_boot_timer_fires_once_after_move(lab, name)
 
-        # A failed unit keeps all others loaded until the next promotion resets it.
-        lab.shell("node1", "systemd-run", "--property=PartOf=web.service", "--unit=job", "false")
+        # A failed unit can keep all others loaded until the next promotion resets it.
+        lab.shell("node1", "sh", "-c", "touch /run/jobs-fail; ! systemctl start job1")
         assert_boot_timer_fires_once_after_move(lab, "node2")
         assert_boot_timer_fires_once_after_move(lab, "node1")
 

@@ -12,7 +12,13 @@ Restart=on-failure
 """
 WORKER_UNIT = "[Service]\nExecStart=/usr/bin/tail -f /dev/null\nRestart=on-failure\n"
 NIGHTLY_TIMER = "[Timer]\nOnCalendar=*-02-29 03:00\n"
-NIGHTLY_JOB = "[Service]\nType=oneshot\nExecStart=/bin/true\n"
+NIGHTLY_JOB = """\
+[Unit]
+After=web.service
+[Service]
+Type=oneshot
+ExecStart=/usr/bin/test ! -e /run/jobs-fail
+"""
 BOOT_TIMER = "[Timer]\nOnBootSec=1\nAccuracySec=1s\n"
 BOOT_JOB = f"[Service]\nType=oneshot\nExecStart=/bin/sh -c 'echo $$CLUSTER_TERM >> {BOOT_LOG}'\n"
 CLUSTER_TOML = """\
