@@ -281,7 +281,8 @@ def test_return_of_redundancy_is_reported(cluster):
 
 @pytest.mark.parametrize("how", ["fails", "ends", pytest.param("waits", marks=pytest.mark.long)])
 def test_failed_rollout_gives_one_message(make_rollout_cluster, how):
-    simulation = make_rollout_cluster(1)
+    # With a few seeds, the canary serves for 5 s, which rightly gives a message about its takeover.
+    simulation = make_rollout_cluster(2)
     hook = connect_webhook(simulation)
     simulation.version_faults["two"] = how
     simulation.publish_all(2, "two")
