@@ -4,6 +4,7 @@ import os
 import pty
 import subprocess
 import sys
+import time
 
 import pytest
 
@@ -61,8 +62,9 @@ def restore_one_database(lab):
     run_sql(lab, "TRUNCATE customer")
     node = stop_service("active-passive stop")
     run_script(lab, node, "systemctl start postgresql@17-main")
-    for _ in range(2):
-        run_block(restore.replace("billing", "app"), node)
+    run_block(restore.replace("billing", "app"), node)
+    time.sleep(1)  # The name of a kept database has the time in whole seconds.
+    run_block(restore.replace("billing", "app"), node)
     run_block("active-passive start")
     names = run_sql(lab, "SELECT datname FROM pg_database ORDER BY datname").split()
     original, _ = (name for name in names if name.startswith("app_"))

@@ -1,6 +1,7 @@
 """The shop's page restores its database from a dump, even if a node is lost halfway."""
 
 import re
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -37,6 +38,7 @@ def assert_clients_read_all_orders(lab):
 def assert_second_restore_keeps_original_data(lab, load):
     """Load the dump twice. Only the original database has the table `items`."""
     original = re.search(r"shop_replaced\w+", run_block(load, "node1"))[0]
+    time.sleep(1)  # The name of a kept database has the time in whole seconds.
     run_block(load, "node1")
     assert succeeds(lab, "node1", f"runuser -u postgres -- psql {original} --command 'TABLE items'")
 
