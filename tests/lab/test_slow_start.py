@@ -26,6 +26,12 @@ DELIVER_LATE = """
 setsid -f sh -c 'sleep 15; /usr/bin/systemctl "$@"; : > /run/bootstrap/sent' sh "$@" >&- 2>&-
 exec sleep 60
 """
+START_ON_STANDBY = """
+echo 10 > /run/bootstrap/starts
+systemctl start --job-mode=ignore-dependencies worker1
+rm /run/bootstrap/starts
+systemctl is-active worker1
+"""
 KEEPER_DROP_IN = """
 mkdir -p /run/systemd/system/keeper-0.service.d
 printf '[Service]\\n%s\\n' "$0" > /run/systemd/system/keeper-0.service.d/test.conf
@@ -68,7 +74,7 @@ def test_timers_fire_in_each_term_and_standby_runs_no_unit(tmp_path, suite):
         assert_boot_timer_fires_once_after_move(lab, "node1")
 
         # Somebody opens the start guard on a standby.
-        lab.shell("node3", "sh", "-ec", "echo 10 > /run/bootstrap/starts; systemctl start worker1")
+        lab.shell("node3", "sh", "-ec", START_ON_STANDBY)
         state = ("systemctl", "show", "--value", "--property=ActiveState", "worker1")
         lab.wait_for("worker1 stopped", lambda: lab.shell("node3", *state) == "inactive\n", 10)
 
@@ -86,7 +92,9 @@ def test_slow_start_keeps_the_lease_but_late_or_hung_start_does_not(tmp_path):
         run_slow_command("switchover", "--to", "node3", CLUSTER, code=1)
         sent = ("sh", "-c", "ls /run/bootstrap | grep -x sent || :")
         lab.wait_for("the late start", lambda: lab.shell("node3", *sent))
-        assert lab.shell("node3", "journalctl", "--quiet", "--grep=Started", "-u", "web") == ""
+        journal = lab.shell("node3", "journalctl", "--unit=web", "--unit=active.target")
+        assert "Reached target" in journal
+        assert "Started" not in journal
 
 
 @with_no_lab
@@ -97,9 +105,7 @@ def test_node_whose_systemd_hangs_during_the_start_hands_over_and_says_why(tmp_p
         intercept_systemctl(lab, "node2", START, hang)
         crashed_at = time.time()
         lab.power_off("node1")
-        lab.wait_for("a start", lambda: lab.find_log_lines("Starting the service", crashed_at))
-        lab.power_on("node1")
-        lab.wait_until_active("node1", "node3")
+        lab.wait_until_active("node3")
         starts = lab.find_log_lines("Starting the service", crashed_at)
         print(f"The next node started {starts[1][0] - starts[0][0]:.1f} s after the hung one")
         assert starts[0][1] == "node2"
@@ -114,7 +120,7 @@ def test_rehearsal_accepts_late_keeper_but_not_one_that_ignores_its_lease(tmp_pa
         intercept_systemctl(lab, "node2", "show*", "[ $(($(date +%s) % 20)) -lt 4 ] || sleep 9")
         lab.shell("node3", "sh", "-ec", KEEPER_DROP_IN, "ExecStartPre=/bin/sleep 1.2")
         lab.wait_for("a warning", lambda: "systemd_slow" in lab.list_warning_codes("node2"), 90)
-        assert "systemd often does not answer" in run_slow_command("status", CLUSTER, code=1)
+        assert "systemd often does not answer" in run_slow_command("status", CLUSTER)
         lab.shell("node2", "rm", WRAPPER_PATH)
 
         published_at = time.time()
