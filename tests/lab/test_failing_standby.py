@@ -63,7 +63,7 @@ class Operator:
     def start_with_version(self, number):
         self.run("stop", CLUSTER)
         self.write_version(number)
-        self.publish()
+        self.publish(code=1)  # The version has not been tried yet.
         self.run("start", CLUSTER)
 
     def take_failure_times(self):
