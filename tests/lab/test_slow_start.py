@@ -38,9 +38,15 @@ printf '[Service]\\n%s\\n' "$0" > /run/systemd/system/keeper-0.service.d/test.co
 """
 IGNORE_LEASE = "ExecStart=\nExecStart=/bin/sh -c 'echo 0 $$$$ > /run/bootstrap/keeper; sleep 10'"
 # systemd waits for its generators at each daemon-reload, and answers nothing meanwhile.
+INSTALL_SLOW_GENERATOR = """
+cd /etc/systemd/system-generators
+printf '#!/bin/sh\\n[ ! -e /run/bootstrap/hang ] || sleep 40\\n' > slow
+chmod +x slow
+"""
 HANG_SYSTEMD = """
-printf '#!/bin/sh\\nsleep 40\\n' > /etc/systemd/system-generators/slow
-chmod +x /etc/systemd/system-generators/slow
+: > /run/bootstrap/hang
+setsid -f /usr/bin/systemctl daemon-reload > /dev/null 2>&1
+sleep 0.3
 """
 
 
@@ -100,9 +106,8 @@ def test_slow_start_keeps_the_lease_but_late_or_hung_start_does_not(tmp_path):
 @with_no_lab
 def test_node_whose_systemd_hangs_during_the_start_hands_over_and_says_why(tmp_path):
     with create_large_service(tmp_path, 5).run() as lab:
-        lab.shell("node2", "sh", "-ec", HANG_SYSTEMD)
-        hang = "setsid -f /usr/bin/systemctl daemon-reload > /dev/null 2>&1; sleep 0.3"
-        intercept_systemctl(lab, "node2", START, hang)
+        lab.shell("node2", "sh", "-ec", INSTALL_SLOW_GENERATOR)
+        intercept_systemctl(lab, "node2", START, HANG_SYSTEMD)
         crashed_at = time.time()
         lab.power_off("node1")
         lab.wait_until_active("node3")
