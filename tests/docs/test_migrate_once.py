@@ -165,6 +165,19 @@ def test_wrong_path_of_the_build_is_refused_and_leaves_no_old_id(node):
     assert_names(result.stderr, "migrate-once identify")
 
 
+@pytest.mark.parametrize(
+    ("path", "is_accepted"), [(".", True), ("..", True), ("build", True), ("../node-2", False)]
+)
+def test_id_of_a_path_that_is_unrelated_to_the_working_directory_is_refused(
+    tmp_path, path, is_accepted
+):
+    write_tree(tmp_path, {"node/build/app": "", "node-2/settings": ""})
+    node = Node(tmp_path / "node")
+    assert node.call("identify", path).returncode == 0
+    assert node.migrate().returncode == (0 if is_accepted else 2)
+    assert node.count_runs() == is_accepted
+
+
 def test_missing_program_is_refused_and_leaves_no_mark(node):
     result = node.call("run", "/opt/missing")
     assert result.returncode == 2
