@@ -43,7 +43,7 @@ def wait_for_agent(lab, content, names):
         is_proven = all(status.get("release", {}).get("proven") for status in statuses)
         return is_proven and lab.find_nodes_running(compute_build_id(content)) >= set(names)
 
-    lab.wait_for(f"the agent on {names}", have_passed, UPGRADE_TIMEOUT_SECONDS)
+    lab.wait_for(f"the agent on {names}", have_passed, len(names) * UPGRADE_TIMEOUT_SECONDS)
 
 
 def move_to(lab, name):
