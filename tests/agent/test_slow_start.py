@@ -1,5 +1,7 @@
 """Tests for a node whose systemd is slow to start the service, or to answer queries."""
 
+from threading import Event
+
 import pytest
 
 from tests.agent.support import loader
@@ -50,6 +52,8 @@ def test_start_that_takes_longer_than_the_lease_does_not_cost_it(world):
     world.run()
     assert world.is_active
     assert len(world.systemd.keepers) == 1
+    started = " ".join(list_starts(world)).split()
+    assert [started.count(loader.sentinel_name(unit)) for unit in UNITS] == [1] * len(UNITS)
     assert world.read_state()["failures"] == 0
 
 
@@ -83,12 +87,28 @@ def lose_peers_after_promotion(world):
         world.take_offline(*world.peers)
 
 
-def test_no_further_start_is_sent_after_a_demotion(world):
-    delay_calls(world, "active.target wanted@", 4.9)
-    world.before_each_response("node2", lambda: lose_peers_after_promotion(world))
-    world.systemd.stop_seconds = 5
-    world.run()
-    assert len([call for call in list_starts(world) if "wanted@" in call]) == 1
+def test_demotion_cancels_a_start_and_no_query_overtakes_it(world, monkeypatch):
+    """A query could otherwise report a stopped service just before systemd starts it."""
+    systemd_answers = Event()
+
+    def execute(*argv, **options):
+        if "reset-failed" in argv:
+            systemd_answers.wait(60)
+        if loader.STOP_UNIT in argv and "start" in argv:
+            return ""  # stop.sh has not closed the start guard yet.
+        return world.systemd.execute(*argv, **options)
+
+    monkeypatch.setattr(loader, "run_systemd_command", execute)
+    settings = loader.load_effective_settings(world.paths, None)
+    executor, _ = loader.create_executor(loader.Identity("node1", ""), settings, None, world.paths)
+    executor.service.start_service(7, loader.read_raw_clock() + 1000)
+    executor.demote(None)
+    executor.poll_peers(frozenset())
+    queries = list(world.systemd.queries)
+    systemd_answers.set()
+    loader.SYSTEMD_QUEUE.advance(60)
+    assert queries == []
+    assert list_starts(world) == []
 
 
 def test_units_are_unloaded_between_their_reset_and_their_start(world):
