@@ -101,7 +101,9 @@ def may_have_been_stopped(unit: Unit, units: Units) -> bool:
     """Return whether a stop may have cut a unit's last run short, which systemd calls a success."""
     if unit.is_up:  # With `RemainAfterExit=yes`, a stop would have made the unit inactive.
         return False
-    # The stop's time says nothing, because a oneshot's sentinel starts only after the run's end.
-    if stop_requested_at(unit.name, units) is not None:
+    # A oneshot's sentinel starts only when a run has ended, so it may show an earlier stop's time.
+    # A stop after the run's end is harmless, and may come from a dependency that is unneeded now.
+    requested_at = stop_requested_at(unit.name, units)
+    if requested_at is not None and requested_at <= unit.timestamp(INACTIVE_ENTER):
         return True
     return unit["ExecMainStatus"] == SIGTERM_EXIT_STATUS

@@ -59,6 +59,7 @@ GOOD_RUNS = {
         loader.ACTIVE_TARGET: {loader.INACTIVE_EXIT: "300"},
     },
     "before the timer was resumed": {JOB: ended(200), TIMER: {loader.INACTIVE_EXIT: "300"}},
+    "stopped after its end": {JOB: ended(200), loader.sentinel_name(JOB): ended(210)},
     "remains active": {JOB: REMAINS_ACTIVE},
     "remains active after exit code 143": {JOB: REMAINS_ACTIVE | {"ExecMainStatus": "143"}},
 }

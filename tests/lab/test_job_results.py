@@ -16,6 +16,7 @@ ONESHOT = "oneshot.service"
 SIMPLE = "simple.service"
 JOBS = (ONESHOT, SIMPLE)
 LATE = "late.service"
+QUIET = "quiet.service"
 FAILOVER_SECONDS = 45  # The successor is promoted within this time after a crash.
 
 NEVER = "[Timer]\nOnCalendar=2199-01-01\n"
@@ -24,7 +25,8 @@ FILES = {
     "cluster.toml": """\
 ports = ["8080"]
 [service]
-units = ["web", "oneshot.timer", "simple.timer", "late.timer"]
+units = ["web", "oneshot.timer", "simple.timer", "late.timer", "quiet.timer"]
+files = { "/etc/systemd/system/helper.service" = "helper.service" }
 check = "http://localhost:8080/"
 """,
     "web.service": """\
@@ -35,6 +37,17 @@ ExecStart=/usr/bin/python3 -m http.server -d /usr/share 8080
     ONESHOT: f"[Unit]\nStartLimitIntervalSec=0\n[Service]\nType=oneshot\n{JOB_COMMAND}",
     SIMPLE: f"[Unit]\nStartLimitIntervalSec=0\n[Service]\n{JOB_COMMAND}",
     LATE: "[Service]\nType=oneshot\nExecStart=/bin/touch /run/ran-late\n",
+    # The journal lacks this job's good runs, and systemd stops the job with its unneeded helper.
+    QUIET: f"""\
+[Unit]
+Requires=helper.service
+After=helper.service
+[Service]
+Type=oneshot
+LogLevelMax=notice
+{JOB_COMMAND}""",
+    "helper.service": "[Unit]\nStopWhenUnneeded=yes\n[Service]\nExecStart=/bin/sleep 999\n",
+    "quiet.timer": NEVER,
     "oneshot.timer": NEVER,
     "simple.timer": NEVER,
     "late.timer": f"[Unit]\nAfter=web.service\n{NEVER}",
@@ -124,6 +137,9 @@ def test_only_a_good_run_ends_the_warning_of_a_job(tmp_path, suite):
 
         run_once(lab, "node1", "exit 1")
         expect_failures(lab, "node1", *JOBS)
+        set_script(lab, "node1", "sleep 999")
+        run_script(lab, "node1", f"systemctl start --no-block {QUIET}")
+        wait_for_cycles(lab)
         run_without_pause(lab, "node1", "exit 1")
         expect_failures(lab, "node1", *JOBS)
 
@@ -133,11 +149,13 @@ def test_only_a_good_run_ends_the_warning_of_a_job(tmp_path, suite):
         warnings = list_job_warnings(lab)
         codes = ("job_interrupted", "unit_failed")
         assert {("node2", code, job) for code in codes for job in JOBS} <= {*warnings}
+        assert ("node2", "job_interrupted", QUIET) in warnings
         history = run_slow_command("history")
         assert f"the job {ONESHOT}, running since" in history
         assert "late.timer scheduled" not in history
         run_without_pause(lab, "node2", "exit 1")
         assert list_job_warnings(lab) == warnings
         run_without_pause(lab, "node2", "exit 0")
+        run_script(lab, "node2", f"systemctl start {QUIET}")
         expect_failures(lab, "node2")
         assert lab.find_log_lines("Could not read the journal") == []
