@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from agent.service.start import START_COMMAND_TIMEOUT_SECONDS
 from agent.util.clocks import read_raw_clock
 from agent.util.reason import Reason
-from agent.util.systemctl import SYSTEMD_QUERY_TIMEOUT_SECONDS
 
 LONG_SYSTEMD_WAIT_SECONDS = 1.0  # A lease outlasts any shorter delay.
 SYSTEMD_WAIT_REASON = Reason(
@@ -14,7 +14,7 @@ SYSTEMD_WAIT_REASON = Reason(
 START_TIMEOUT_REASON = Reason(
     "lease_ended",
     "systemd did not respond to the start of the service"
-    f" within {SYSTEMD_QUERY_TIMEOUT_SECONDS:g} s",
+    f" within {START_COMMAND_TIMEOUT_SECONDS:g} s",
 )
 
 

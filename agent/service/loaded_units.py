@@ -16,7 +16,7 @@ from pathlib import Path
 from agent.service.records import known_units
 from agent.service.systemd import ACTIVE_TARGET
 from agent.util.paths import Paths
-from agent.util.systemctl import SYSTEMD_QUERY_TIMEOUT_SECONDS, run_systemd_command
+from agent.util.systemctl import run_systemd_command
 
 KEEP_LOADED_PREFIX = "keep-loaded-"
 KEEP_LOADED_PROPERTIES = (
@@ -49,16 +49,12 @@ class LoadedUnits:
                 self._may_have_run = False
             start_referring_unit(paths)
 
-    def unload(self) -> None:
+    def unload(self, timeout_seconds: float | None = None) -> None:
         """Let systemd forget the units that are down, until the next `keep`. Raises `OSError`."""
         with self._lock:
             # The pattern includes the unit of an agent process that has just exited.
-            run_systemd_command(
-                "systemctl",
-                "stop",
-                f"{KEEP_LOADED_PREFIX}*.service",
-                timeout_seconds=SYSTEMD_QUERY_TIMEOUT_SECONDS,
-            )
+            pattern = f"{KEEP_LOADED_PREFIX}*.service"
+            run_systemd_command("systemctl", "stop", pattern, timeout_seconds=timeout_seconds)
 
 
 def start_referring_unit(paths: Paths) -> None:

@@ -15,7 +15,6 @@ from agent.service.systemd import ACTIVE_TARGET
 from agent.util.clocks import read_raw_clock
 from agent.util.paths import Paths
 from agent.util.systemctl import (
-    SYSTEMD_QUERY_TIMEOUT_SECONDS,
     SystemdTimeoutError,
     run_systemd_command,
 )
@@ -29,6 +28,9 @@ START_TASK = "service_start"
 MAX_UNITS_PER_COMMAND = 10
 """systemctl sends one request for each unit. With this limit, the time that a command takes does
 not grow with the service, so a timeout shows that systemd hangs."""
+
+START_COMMAND_TIMEOUT_SECONDS = 4.0
+"""A node whose systemd hangs keeps the role for this long, which is about as long as a lease."""
 
 
 @dataclass
@@ -53,7 +55,7 @@ def split_into_batches(names: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
 def try_start_command(*arguments: str) -> OSError | None:
     """Run systemctl, and return its error if it fails. Raises `SystemdTimeoutError`."""
     try:
-        run_systemd_command("systemctl", *arguments, timeout_seconds=SYSTEMD_QUERY_TIMEOUT_SECONDS)
+        run_systemd_command("systemctl", *arguments, timeout_seconds=START_COMMAND_TIMEOUT_SECONDS)
     except SystemdTimeoutError:
         raise
     except OSError as error:
@@ -83,7 +85,7 @@ def send_start(paths: Paths, request: StartRequest) -> None:
             for batch in split_into_batches(request.units_to_reset):
                 try_start_command("reset-failed", *batch)  # This fails for a unit that is unloaded.
             # A failed unit would have kept the others loaded.
-            LOADED_UNITS.unload()
+            LOADED_UNITS.unload(START_COMMAND_TIMEOUT_SECONDS)
         request.is_accepted = start_units(paths, request, (ACTIVE_TARGET, *request.extra_units))
         sentinels = request.early_sentinels if request.is_accepted else ()
         if sentinels and start_units(paths, request, sentinels, WITHOUT_DEPENDENCIES):

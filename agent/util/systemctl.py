@@ -11,7 +11,7 @@ from agent.util.programs import ProgramError, ProgramTimeoutError, run_program
 
 # The commands of a promotion or a demotion block the election cycle, so this timeout is short.
 SYSTEMD_COMMAND_TIMEOUT_SECONDS = 2.0
-SYSTEMD_QUERY_TIMEOUT_SECONDS = 5.0  # Queries run in the background.
+SYSTEMD_QUERY_TIMEOUT_SECONDS = 5.0  # This applies to `systemctl show`.
 SYSTEMCTL_VARIABLES = {
     "TZ": "UTC",  # Times in other zones cannot be parsed unambiguously.
     "LC_ALL": "C",  # Any other locale makes each call load a dozen files.

@@ -47,7 +47,7 @@ def list_starts(world):
 
 
 def test_start_that_takes_longer_than_the_lease_does_not_cost_it(world):
-    delay_calls(world, "systemctl start", 4)
+    delay_calls(world, "systemctl start", 3.5)
     world.run()
     world.run()
     assert world.is_active

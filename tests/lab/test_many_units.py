@@ -32,7 +32,9 @@ cat /run/loads
 
 
 def list_errors(lab, since):
-    return lab.find_log_lines(" - ERROR - ", since)
+    """Return the logged errors, except that the installer of the node's files holds the lock."""
+    lock_errors = lab.find_log_lines(" - ERROR - another loader.py process", since)
+    return [error for error in lab.find_log_lines(" - ERROR - ", since) if error not in lock_errors]
 
 
 def wait_for_agent(lab, content, names):

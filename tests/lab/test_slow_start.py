@@ -22,6 +22,7 @@ case "$*" in {pattern}) {action} ;; esac
 exec /usr/bin/systemctl "$@"
 """
 START = '"start --no-block active.target"*'
+ANY_START = '"start --no-block "*'
 DELIVER_LATE = """
 setsid -f sh -c 'sleep 15; /usr/bin/systemctl "$@"; : > /run/bootstrap/sent' sh "$@" >&- 2>&-
 exec sleep 60
@@ -89,7 +90,7 @@ def test_timers_fire_in_each_term_and_standby_runs_no_unit(tmp_path, suite):
 def test_slow_start_keeps_the_lease_but_late_or_hung_start_does_not(tmp_path):
     with create_large_service(tmp_path, 5).run() as lab:
         began_at = time.time()
-        intercept_systemctl(lab, "node2", START, "sleep 4")
+        intercept_systemctl(lab, "node2", ANY_START, "sleep 3")
         move_to(lab, "node2")
         assert len(lab.find_log_lines("Starting the service", began_at)) == 1
 

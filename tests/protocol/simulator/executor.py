@@ -177,4 +177,4 @@ class Executor(SystemdQueries):
             if node.may_start:
                 self._start_target(node)
 
-        self.at(self.now + min(seconds, self.agent.SYSTEMD_QUERY_TIMEOUT_SECONDS), deliver, node)
+        self.at(self.now + min(seconds, self.agent.START_COMMAND_TIMEOUT_SECONDS), deliver, node)
