@@ -41,4 +41,7 @@ def stop_server(process, directory):
 @functools.lru_cache(MAX_SERVERS)
 def start_fork_server(source, *, with_azure):
     """Return a running server for a source directory, which has imported the Azure SDK or not."""
-    return ForkServer(source, ["deploy.operations.azure.workflows"] if with_azure else [])
+    module = "deploy.operations.azure.workflows"
+    if Path(source, "deploy/operations/azure.py").exists():  # Releases up to 0.17.0 have this file.
+        module = "deploy.operations.azure"
+    return ForkServer(source, [module] if with_azure else [])
