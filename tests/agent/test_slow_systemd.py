@@ -190,7 +190,7 @@ def test_agent_makes_way_for_installer_at_once_after_undecided_cycle(world):
 def test_agent_sends_all_commands_in_order_before_it_exits(world):
     order_application(world)
     world.systemd.delay_call = lambda call: 0 if " show " in call else 1.5
-    world.advance_to_phase(0.02)
+    world.advance_to_phase(PERIOD - 2 * CYCLE + 0.02)  # The commands outlast the run.
     assert world.run().code == 0
     assert [call for call, _ in world.systemd.calls] == [
         "systemctl reset-failed shop.service",
