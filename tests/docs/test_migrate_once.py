@@ -7,7 +7,6 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 
 import pytest
 
@@ -34,7 +33,7 @@ class Node:
 
     def __init__(self, directory):
         self.directory = directory
-        self.client = f"{sys.executable} -IS client.py"
+        self.client = "python3 -IS client.py"  # The script splits this at each space.
         write_tree(directory, {"client.py": SQL_CLIENT, "runs": ""})
         subprocess.run([*self.client.split(), CREATE_MARKS], cwd=directory, check=True)
 
