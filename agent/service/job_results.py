@@ -98,12 +98,16 @@ def classify_job_result(
 
 
 def may_have_been_stopped(unit: Unit, units: Units) -> bool:
-    """Return whether a stop may have cut a unit's last run short, which systemd calls a success."""
+    """Return whether a stop or SIGTERM may have cut a unit's last run short."""
+    has_exited_like_sigterm = not unit.is_up and unit["ExecMainStatus"] == SIGTERM_EXIT_STATUS
+    return has_exited_like_sigterm or was_run_stopped(unit, units)
+
+
+def was_run_stopped(unit: Unit, units: Units) -> bool:
+    """Return whether a stop has cut a unit's last run short, which systemd calls a success."""
     if unit.is_up:  # With `RemainAfterExit=yes`, a stop would have made the unit inactive.
         return False
     # A oneshot's sentinel starts only when a run has ended, so it may show an earlier stop's time.
     # A stop after the run's end is harmless, and may come from a dependency that is unneeded now.
     requested_at = stop_requested_at(unit.name, units)
-    if requested_at is not None and requested_at <= unit.timestamp(INACTIVE_ENTER):
-        return True
-    return unit["ExecMainStatus"] == SIGTERM_EXIT_STATUS
+    return requested_at is not None and requested_at <= unit.timestamp(INACTIVE_ENTER)

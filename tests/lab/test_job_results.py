@@ -153,9 +153,15 @@ def test_only_a_good_run_ends_the_warning_of_a_job(tmp_path, suite):
         history = run_slow_command("history")
         assert f"the job {ONESHOT}, running since" in history
         assert "late.timer scheduled" not in history
+        start_endless_runs(lab, "node2", 143)
+        for verb in ("restart", "stop"):
+            run_script(lab, "node2", f"systemctl {verb} --no-block {BOTH_JOBS}")
+            wait_for_cycles(lab)
+            assert list_job_warnings(lab) == warnings
         run_without_pause(lab, "node2", "exit 1")
         assert list_job_warnings(lab) == warnings
         run_without_pause(lab, "node2", "exit 0")
+        set_script(lab, "node2", "sleep 3; exit 143")
         run_script(lab, "node2", f"systemctl start {QUIET}")
         expect_failures(lab, "node2")
         assert lab.find_log_lines("Could not read the journal") == []
