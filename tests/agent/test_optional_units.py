@@ -12,6 +12,7 @@ RUNNING_GROUP = "left-over.target"
 OPTIONAL = "optional.service"
 BOOT = "multi-user.target"
 UNFINISHED_BOOT = "graphical.target"
+ENABLED = "extras.target"
 UNUSED = "maintenance.target"
 RUNNING = {"ActiveState": "active", loader.INACTIVE_EXIT: "100"}
 
@@ -28,6 +29,7 @@ def is_started_by_name(service_type, wanted_by):
         ADMIN: {"TriggeredBy": SOCKET},
         BOOT: {**RUNNING},
         UNFINISHED_BOOT: {"Job": "1"},
+        ENABLED: {"WantedBy": BOOT},
         UNUSED: {},
         OPTIONAL: {"Type": service_type, "PartOf": WEB, "WantedBy": " ".join(wanted_by)},
     }
@@ -58,6 +60,10 @@ def test_unit_whose_target_has_started_without_it_is_started(service_type, targe
 @pytest.mark.parametrize("service_type", ["oneshot", "simple"])
 def test_unit_that_nothing_wants_is_not_started(service_type):
     assert not is_started_by_name(service_type, [])
+
+
+def test_oneshot_of_an_enabled_target_does_not_await_a_reboot():
+    assert is_started_by_name("oneshot", [ENABLED])
 
 
 def test_oneshot_of_a_target_that_nobody_has_started_is_not_started():

@@ -26,6 +26,8 @@ OPTIONAL_UNITS = {
     "purge.service": f"[Unit]\nRequires=web.service\n{ONESHOT}",
     "early.target": "[Unit]\nWants=report.service\n",
     "report.service": f"[Unit]\nPartOf=web.service\n{ONESHOT}",
+    "extras.target": "[Unit]\nWants=extra.service\n[Install]\nWantedBy=multi-user.target\n",
+    "extra.service": f"[Unit]\nPartOf=web.service\n{ONESHOT}",
     "prepare.service": ONESHOT,
     "helper.service": DAEMON,
 }
@@ -41,6 +43,7 @@ ExecStart=/usr/bin/python3 -m http.server -d /usr/share 8080
     "admin.service": f"[Unit]\nWants=prepare.service helper.service\n{DAEMON}",
     **OPTIONAL_UNITS,
 }
+EXPECTED_RUNS = ["exporter", "extra", "helper", "report", "script", "step", "warm"]
 SERVICE_TABLE = """
 [service]
 units = ["web", "admin.socket"]
@@ -60,11 +63,12 @@ def test_each_optional_unit_runs_once_in_each_term(tmp_path, suite, disk_gib):
     with ServiceLab(tmp_path, suite).run() as lab:
         for name in ("node2", "node1"):
             run_script(lab, name, "systemctl start early.target")  # This stands for the boot.
+            run_script(lab, name, "systemctl enable extras.target")
         wait_for_cycles(lab)
         for name in ("node2", "node1", "node2"):
             run_script(lab, name, ": > /run/runs")
             move_to(lab, name)
             wait_for_cycles(lab)
             runs = lab.shell(name, "sort", "/run/runs").split()
-            assert runs == ["exporter", "helper", "report", "script", "step", "warm"], name
+            assert runs == EXPECTED_RUNS, name
             assert "unit_failed" not in lab.list_warning_codes(name)
