@@ -33,8 +33,13 @@ cat /run/loads
 
 def list_errors(lab, since):
     """Return the logged errors, except that the installer of the node's files holds the lock."""
-    lock_errors = lab.find_log_lines(" - ERROR - another loader.py process", since)
-    return [error for error in lab.find_log_lines(" - ERROR - ", since) if error not in lock_errors]
+    return [
+        f"{name}: {line}"
+        for name in lab.nodes
+        for line in lab.read_log(name).splitlines()
+        if " - ERROR - " in line and "another loader.py process" not in line
+        if lab.parse_log_time(name, line) >= since
+    ]
 
 
 def wait_for_agent(lab, content, names):
