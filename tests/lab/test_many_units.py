@@ -126,6 +126,7 @@ def test_largest_service_fails_over_moves_and_gets_new_version_and_agent(tmp_pat
 @pytest.mark.long
 @skip_without_commit(COMMIT_0_17)
 def test_large_service_with_slow_standby_is_upgraded_from_0_17_0_and_goes_back(tmp_path):
+    """Run this test alone. On a busy machine, 0.17.0 fails its own trial on the way back."""
     old = tmp_path / "old"
     extract_release_with_lab(COMMIT_0_17, old)
     old_agent = run_cli("agent", checkout=old).encode()
