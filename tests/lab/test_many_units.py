@@ -35,10 +35,8 @@ def list_errors(lab, since):
     """Return the logged errors, except that the installer of the node's files holds the lock."""
     return [
         f"{name}: {line}"
-        for name in lab.nodes
-        for line in lab.read_log(name).splitlines()
-        if " - ERROR - " in line and "another loader.py process" not in line
-        if lab.parse_log_time(name, line) >= since
+        for _, name, line in lab.search_logs(" - ERROR - ", since)
+        if "another loader.py process" not in line
     ]
 
 

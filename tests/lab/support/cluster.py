@@ -480,15 +480,19 @@ class BootedLab:
         """Return the longest time without an active node after `since`."""
         return measure_probe_gap(self.sampler.get_node_samples(since), since, time.time())
 
-    def find_log_lines(self, text, since=0):
-        """Return the time and node of each log line that contains `text`, oldest first."""
+    def search_logs(self, text, since=0):
+        """Return the time, node and whole text of each line that contains `text`, oldest first."""
         matches = sorted(
-            (self.parse_log_time(name, line), name)
+            (self.parse_log_time(name, line), name, line)
             for name in self.nodes
             for line in self.read_log(name).splitlines()
             if text in line
         )
-        return [(when, name) for when, name in matches if when >= since]
+        return [(when, name, line) for when, name, line in matches if when >= since]
+
+    def find_log_lines(self, text, since=0):
+        """Return only the time and node of each line that `search_logs` finds."""
+        return [(when, name) for when, name, _ in self.search_logs(text, since)]
 
     def find_expired_leases(self, since):
         """Return the time and node of each lease that has expired after `since`."""
