@@ -44,6 +44,8 @@ PACKAGES = [
     "locales",
     "unattended-upgrades",
     "e2fsprogs",  # Cloud images have it, but the minimal system of Debian 13 does not.
+    "libpam-systemd",  # It moves whatever `su` starts into a login session, as on a real server.
+    "cron",
 ]
 UBUNTU_PACKAGES = ["needrestart"]
 """Azure's images of Ubuntu have these packages too, but its images of Debian do not."""
