@@ -26,7 +26,6 @@ class NodeService(NamedTuple):
     directories: list[str]
     check: str
     """A shell command, a URL, "listen:PORT", or "" if running units suffice."""
-    start_seconds: int
     files: dict[str, str]
     """The source of each path on the node."""
     archives: dict[str, str]

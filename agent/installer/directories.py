@@ -205,13 +205,10 @@ def share_directory(directory: str) -> None:
         run_program(*DISK_PROGRAM, "bind", directory, capture_stderr=True)
     except ProgramError as error:
         print(error.stderr, end="")
-        if error.exit_code != DISK_EXIT_REFUSED:
+        refusal = parse_refusal(error.stderr)
+        if error.exit_code != DISK_EXIT_REFUSED or not refusal:
             raise
-        if refusal := parse_refusal(error.stderr):
-            raise refusal from None
-        # disk.py up to 0.10.0 prints the reason on its last line, without a code.
-        reason = error.stderr.strip().rpartition("\n")[2].removesuffix(".")
-        raise RefusalError("directory_refused", reason) from None
+        raise refusal from None
 
 
 def share_directories(directories: Collection[str]) -> None:

@@ -43,8 +43,6 @@ After={servers}
 [Service]
 ExecStartPre=/usr/bin/python3 -I {program} wait {check} {silence_seconds} {failure}
 ExecStart=/usr/bin/python3 -I {program} watch {check} {silence_seconds} {failure}
-# Agents up to 0.10.0 need this limit. Later ones override it, and limit the wait themselves.
-TimeoutStartSec={start_seconds}
 Environment=HOME=/root
 """
 # Each start of any server also starts the check, which would soon reach a start limit.
@@ -169,7 +167,6 @@ def render_unit_files(
             program=CHECK_PROGRAM_PATH,
             check=CHECK_TEXT_PATH,
             failure=CHECK_FAILURE_PATH,
-            start_seconds=service.start_seconds,
             silence_seconds=service.silence_seconds,
         )
     return files | {path: text.encode() for path, text in texts.items()}

@@ -20,7 +20,7 @@ class RefusalError(Exception):
 def format_refusal(refusal: RefusalError) -> str:
     """Return the two lines that a program prints when it refuses a request.
 
-    The message is alone on the last line, which is the line that older installers publish.
+    The message is alone on the last line, which the installer of an earlier version may publish.
     """
     return f"Refused ({refusal.code}):\n{refusal}."
 

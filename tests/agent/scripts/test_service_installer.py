@@ -8,9 +8,8 @@ import random
 import pytest
 
 from agent.installer.accounts import ACCOUNTS_STATE_FILE, snapshot_accounts
-from agent.installer.files import install_files
 from agent.installer.state_files import load_state_file
-from agent.installer.units import START_GUARD_DROP_IN, get_drop_in_path
+from agent.installer.units import get_drop_in_path
 from tests.agent.support import loader
 from tests.agent.support.disk_nodes import boot_disk_nodes
 from tests.agent.support.installer_node import FAKE_SYSTEMCTL, InstallerNode
@@ -120,14 +119,6 @@ def test_refused_unit_of_the_cluster_gets_no_start_guard(node, unit):
     assert not node.get_path(get_drop_in_path(f"{unit}.service")).exists()
 
 
-def test_refusal_removes_the_start_guard_that_an_earlier_refusal_has_left(node):
-    guard = get_drop_in_path("apache2.service")
-    install_files(node.root, {guard: START_GUARD_DROP_IN.encode()})
-    node.refuse('units = ["apache2"]', settings="cluster_port = 8001")
-    assert not node.get_path(guard).exists()
-    assert node.read("/run/systemctl-calls").endswith("daemon-reload\n")
-
-
 @pytest.mark.slow
 def test_apache_can_still_restart_after_its_configuration_was_refused(node):
     table = make_files_table(SITE)
@@ -160,16 +151,11 @@ def test_file_for_another_version_of_a_package_is_refused_each_time(node):
     node.install(make_files_table(right, wrong))
 
 
-@pytest.mark.parametrize(
-    ("first_line", "code"),
-    [("Refused (overlap):", "overlap"), ("a warning", "directory_refused")],
-    ids=["current", "up to 0.10.0"],
-)
-def test_refusal_of_the_disk_program_is_passed_on(node, first_line, code):
-    program = f"import sys\nprint('{first_line}\\nIt overlaps.', file=sys.stderr)\n"
+def test_refusal_of_the_disk_program_is_passed_on(node):
+    program = "import sys\nprint('Refused (overlap):\\nIt overlaps.', file=sys.stderr)\n"
     node.write("/etc/bootstrap/disk.py", program + "sys.exit(2 if 'bind' in sys.argv else 0)")
     problem = node.refuse(make_table(["mariadb"], ["/var/lib/mysql"]))
-    assert (problem.code, str(problem)) == (code, "It overlaps")
+    assert (problem.code, str(problem)) == ("overlap", "It overlaps")
 
 
 @pytest.mark.slow

@@ -1,13 +1,10 @@
 """Test how the installer of `[service]` keeps a slip in the table from costing data."""
 
-import json
 import os
 
 import pytest
 
-from agent.installer import installer
 from agent.installer.boot_links import keep_new_servers_disabled, list_boot_links
-from agent.installer.description import DESCRIPTION_NAME, NodeService
 from agent.installer.directories import find_forgotten_data_directory
 from agent.installer.nginx import find_nginx_file_with_port_80
 from agent.installer.units import ServiceUnits
@@ -71,28 +68,6 @@ def test_data_directory_of_packaged_server_is_recognized(tmp_path, unit, user, s
     directories = [str(tmp_path / name) for name in shared]
     found = find_forgotten_data_directory(tmp_path / "lib", units, directories)
     assert found == (forgotten and tmp_path / "lib" / forgotten)
-
-
-@pytest.mark.parametrize(
-    ("in_file", "on_node", "expected"),
-    [
-        (60, "start_seconds = 300\n", 300),
-        (300, "start_seconds = 90\n", 300),
-        (20, "", 20),
-        (60, "\tStart_Seconds: 300\n", 300),
-        (60, "\xa0start_seconds\xa0=\xa0300 # was 900\n", 300),
-        (60, "# start_seconds = 300\n ;start_seconds = 300\n", 60),
-    ],
-)
-def test_check_may_start_for_as_long_as_file_or_cluster_allows(
-    tmp_path, monkeypatch, in_file, on_node, expected
-):
-    description = dict.fromkeys(NodeService._fields) | {"start_seconds": in_file}
-    (tmp_path / DESCRIPTION_NAME).write_text(json.dumps(description))
-    (tmp_path / "loader.conf").write_text(f"[loader]\n{on_node}")
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(installer, "LOADER_CONF_PATH", tmp_path / "loader.conf")
-    assert installer.read_service_description().start_seconds == expected
 
 
 @pytest.mark.parametrize(
