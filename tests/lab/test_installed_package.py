@@ -19,8 +19,6 @@ def test_installed_package_can_start_local_cluster(tmp_path):
     status = [command, "status"]
     deadline = time.monotonic() + 90
     while subprocess.run(status, cwd=folder, capture_output=True, check=False).returncode != 0:
-        assert time.monotonic() < deadline, run_command(
-            command, "lab", "logs", "node1", folder=folder
-        )
+        assert time.monotonic() < deadline, run_command(command, "logs", "node1", folder=folder)
         time.sleep(1)
     run_command(command, "lab", "down", folder=folder)
