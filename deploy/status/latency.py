@@ -25,7 +25,7 @@ def describe_high_latency(nodes: Iterable[NodeView]) -> tuple[str, str] | None:
     if not links:
         return None
     round_trip_seconds, node, peer = max(links, key=lambda link: link[0])
-    if not node.look_seconds:  # An old agent does not report the setting.
+    if not node.look_seconds:
         return None
     if round_trip_seconds <= compute_max_round_trip_seconds(node, node.look_seconds):
         return None

@@ -39,7 +39,6 @@ echo "$1" >> "${0%/*}/slept"
 """
 UNIT = (CHECKOUT_DIR / "systemd" / "setup.service").read_text(encoding="utf-8")
 ENVIRONMENT = dict(re.findall("^Environment=(.+?)=(.*)$", UNIT, re.MULTILINE))
-PROGRAMS = ("setup.py", "setup.sh", "install_secrets.py")
 WANTS = "systemd/system/active.target.wants"
 ENABLES = """#!/bin/sh
 set -eu
@@ -89,8 +88,7 @@ class Node:
         """Write the first-boot files. Without `room`, omit the contents of `setup`."""
         url = f"{self.site.url}/bootstrap"
         node_files = loader.render_node_files(20, 80, url, ())
-        for name in PROGRAMS:
-            (self.etc / name).write_text(self.localize(node_files[f"/etc/bootstrap/{name}"]))
+        (self.etc / "setup.py").write_text(self.localize(node_files["/etc/bootstrap/setup.py"]))
         written = yaml.safe_load(make_user_data(bootstrap_url=url, setup=setup))["write_files"]
         for file in written:
             path = self.etc / re.sub("/etc/bootstrap/(first-boot/)?", "", file["path"])

@@ -174,7 +174,7 @@ class Systemd:
         for name in loader.known_units(self.paths):
             entries = self.paths.generator_dir / f"{name}.d"
             entries.mkdir(parents=True, exist_ok=True)
-            (entries / loader.START_GUARD_DROP_INS[0]).touch()
+            (entries / loader.START_GUARD_DROP_IN_NAME).touch()
         return ""
 
     def _set_environment(self, value):

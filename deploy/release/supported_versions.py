@@ -1,0 +1,16 @@
+"""Define the oldest version of the agent that this command understands and can replace."""
+
+import re
+
+OLDEST_SUPPORTED_VERSION = (0, 17, 1)
+UPGRADE_STEP = (
+    "First publish with version 0.17.1 (commit a063d344), and wait until all nodes run it. See"
+    ' "Upgrade from 0.17.0 or older" in CHANGELOG.md'
+)
+"""What the operator of an older cluster has to do, without the final period."""
+
+
+def is_version_too_old(version: str) -> bool:
+    """Return whether an agent is unsupported. The first agents give a hash as their version."""
+    match = re.match(r"(\d+)\.(\d+)\.(\d+)", version)
+    return not match or tuple(map(int, match.groups())) < OLDEST_SUPPORTED_VERSION
