@@ -20,7 +20,7 @@ class NodeWarning(NamedTuple):
 
     code: Annotated[str, "code"]
     message: Annotated[str, "message"]
-    remedy: Annotated[str, "remedy"]
+    remedy: Annotated[str, "remedy"] = ""
     # This is False if the operator has caused the condition on purpose, or is told in another way.
     should_notify: Annotated[bool, "notify"] = True
     # This is True if a promotion of the node is certain to fail because of the problem.
