@@ -75,7 +75,7 @@ def run_cli() -> int:
 
         from agent import ConfigError  # noqa: PLC0415
         from deploy.root_command import root_command  # noqa: PLC0415
-        from deploy.status.lab_memory import explain_failed_lab_writes  # noqa: PLC0415
+        from deploy.status.explaining.lab_memory import explain_failed_lab_writes  # noqa: PLC0415
     except ModuleNotFoundError as error:
         raise CommandError(
             f"The Python package {error.name} is not installed. To install it,"

@@ -7,7 +7,7 @@ from agent.util.json_codec import from_json
 from deploy import CommandError
 from deploy.cluster.operating_systems import OPERATING_SYSTEMS
 from deploy.state_dir import StateDir
-from deploy.status.fetch import (
+from deploy.status.reading.fetch import (
     PARSE_ERRORS,
     fetch_from_all_nodes,
     load_cluster_endpoints,

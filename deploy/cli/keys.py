@@ -25,8 +25,8 @@ from deploy.release.edit import (
 )
 from deploy.release.signing import RECOVER_HINT, compute_key_fingerprint, read_public_key
 from deploy.state_dir import StateDir
-from deploy.status.fetch import load_cluster_endpoints
-from deploy.status.heartbeat_size import validate_room_for_key
+from deploy.status.judging.heartbeat_size import validate_room_for_key
+from deploy.status.reading.fetch import load_cluster_endpoints
 
 REMOVAL_NOTICE = (
     "If the removed operator had the cluster key or an SSH login, remove the login from the nodes,"

@@ -24,10 +24,15 @@ from deploy.lab import LAB_STATE_DIR
 from deploy.lab.process import is_running
 from deploy.operations.nodes.access import open_node_access
 from deploy.operations.nodes.failure_lines import fetch_error_lines
-from deploy.status.cluster_view import ClusterView, Verdict, fetch_cluster_view, poll_cluster_views
-from deploy.status.failing_nodes import find_failing_nodes
-from deploy.status.fetch import load_cluster_endpoints
-from deploy.status.history import fetch_history
+from deploy.status.history.role_history import fetch_history
+from deploy.status.judging.cluster_view import (
+    ClusterView,
+    Verdict,
+    fetch_cluster_view,
+    poll_cluster_views,
+)
+from deploy.status.judging.failing_nodes import find_failing_nodes
+from deploy.status.reading.fetch import load_cluster_endpoints
 
 EXIT_NOT_SERVED = 3
 

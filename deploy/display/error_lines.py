@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from rich.text import Text
 
-from deploy.status.hints import format_age, format_name_list
+from deploy.status.explaining.hints import format_age, format_name_list
 
 MAX_ERROR_ROWS = 8
 MAX_ROWS_PER_ERROR = 3

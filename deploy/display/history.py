@@ -12,14 +12,14 @@ from rich.text import Text
 from agent.reporting.outages import STABLE_UPTIME_SECONDS, format_outage_length
 from agent.util.clocks import format_utc
 from deploy import CommandError
-from deploy.status.hints import collect_reason_codes
-from deploy.status.history import (
+from deploy.status.history.long_outages import RecordedOutage
+from deploy.status.history.role_history import (
     ROLLOUT_FAILURE_TOLERANCE_SECONDS,
     RoleChange,
     RoleHistory,
     parse_timestamp,
 )
-from deploy.status.outage_history import RecordedOutage
+from deploy.status.reading.reason_codes import collect_reason_codes
 from deploy.util.environment import format_install_hint
 from deploy.util.files import write_atomically
 

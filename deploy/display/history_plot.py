@@ -10,7 +10,7 @@ from matplotlib import rc_context
 from matplotlib.dates import AutoDateLocator, ConciseDateFormatter
 from matplotlib.figure import Figure
 
-from deploy.status.history import RoleChange
+from deploy.status.history.role_history import RoleChange
 
 NO_ACTIVE_LABEL = "no active node"
 ACTIVE_COLOR = "#1b7f5c"

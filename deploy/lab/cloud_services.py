@@ -27,7 +27,7 @@ from deploy.lab.container import Container
 from deploy.lab.mounts import mount_overlay
 from deploy.lab.network import FABRIC_NAMESPACE, describe_foreign_route
 from deploy.release import publish
-from deploy.status.fetch import fetch_url
+from deploy.status.reading.fetch import fetch_url
 from deploy.util.files import write_atomically
 
 LAB_SITE_DIR = LAB_STATE_DIR / publish.SITE_DIR_NAME
@@ -146,7 +146,7 @@ def render_haproxy_config(plan: Plan) -> str:
 
     Azure forwards the connection attempt itself, so clients notice at once when no node accepts it.
     HAProxy has already accepted the connection by then. It therefore hangs up quickly and without a
-    retry, within `DISCONNECT_WAIT_SECONDS` of `deploy.status.fetch`.
+    retry, within `DISCONNECT_WAIT_SECONDS` of `deploy.status.reading.fetch`.
     """
     probe = plan.probe
     interval_option = f"inter {compute_probe_interval(plan) * 1000:.0f}ms"

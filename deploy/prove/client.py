@@ -7,7 +7,12 @@ from http.client import HTTPConnection, HTTPException
 from threading import Event, Thread
 from urllib.parse import urlsplit
 
-from deploy.status.fetch import FETCH_TIMEOUT_SECONDS, PARSE_ERRORS, fetch_url, parse_json_object
+from deploy.status.reading.fetch import (
+    FETCH_TIMEOUT_SECONDS,
+    PARSE_ERRORS,
+    fetch_url,
+    parse_json_object,
+)
 
 STATUS_PATH = "/status.json"
 NO_RESPONDER = "nobody"

@@ -18,9 +18,9 @@ from deploy.prove.drills import is_faster_than_lease_expiry, judge_drill, observ
 from deploy.prove.node_checks import fetch_boot_ids, get_active_term, require_ready_cluster
 from deploy.prove.report import CheckSkippedError, Finding
 from deploy.prove.temporary_cluster import TemporaryCluster
-from deploy.status.cluster_view import ClusterView, fetch_cluster_view, poll_cluster_views
-from deploy.status.hints import collect_reason_codes
-from deploy.status.node_view import NodeView
+from deploy.status.judging.cluster_view import ClusterView, fetch_cluster_view, poll_cluster_views
+from deploy.status.reading.node_view import NodeView
+from deploy.status.reading.reason_codes import collect_reason_codes
 
 BALANCER_REQUEST_COUNT = 100
 MIN_ACTIVE_RESPONSES = 95

@@ -14,9 +14,14 @@ from deploy.cluster.plan import Probe
 from deploy.prove.node_probe import RESULTS_FILE, VALUES_PAGE
 from deploy.prove.report import CheckSkippedError, Finding
 from deploy.prove.temporary_cluster import TemporaryCluster
-from deploy.status.cluster_view import ClusterView, poll_cluster_views
-from deploy.status.fetch import PARSE_ERRORS, fetch_from_all_nodes, fetch_url, parse_json_object
-from deploy.status.node_view import NodeView
+from deploy.status.judging.cluster_view import ClusterView, poll_cluster_views
+from deploy.status.reading.fetch import (
+    PARSE_ERRORS,
+    fetch_from_all_nodes,
+    fetch_url,
+    parse_json_object,
+)
+from deploy.status.reading.node_view import NodeView
 
 SERVING_LIMIT_SECONDS = 300
 # Azure sends a probe once per interval, and waits for up to one interval for the response.

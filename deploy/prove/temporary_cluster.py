@@ -31,7 +31,7 @@ from deploy.release.signing import (
     validate_ssh_keygen,
 )
 from deploy.state_dir import StateDir, get_state_dir
-from deploy.status.fetch import ClusterEndpoints, load_cluster_endpoints
+from deploy.status.reading.fetch import ClusterEndpoints, load_cluster_endpoints
 from deploy.util.files import write_atomically, write_json
 
 INHERITED_SETTINGS = (

@@ -8,9 +8,9 @@ from urllib.parse import urlsplit
 import pytest
 
 from deploy.display.status import Screen
-from deploy.status.cluster_view import ClusterView
-from deploy.status.fetch import ClusterEndpoints, FetchResult
-from deploy.status.node_view import build_node_view
+from deploy.status.judging.cluster_view import ClusterView
+from deploy.status.reading.fetch import ClusterEndpoints, FetchResult
+from deploy.status.reading.node_view import build_node_view
 from tests.agent.support import loader
 from tests.agent.support.metrics import read_metrics
 from tests.agent.support.node_warnings import read_warnings

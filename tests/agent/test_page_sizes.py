@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from deploy.status.fetch import MAX_RESPONSE_BYTES
+from deploy.status.reading.fetch import MAX_RESPONSE_BYTES
 from tests.agent.support import loader
 from tests.agent.support.node_warnings import read_warnings
 from tests.agent.support.notifications import run_periods

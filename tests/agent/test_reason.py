@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from deploy.status.hints import format_hint
+from deploy.status.explaining.hints import format_hint
 from tests.agent.support import loader
 from tests.agent.support.agent_source import insert_after_definition
 from tests.agent.support.fake_systemd import write_program

@@ -145,7 +145,7 @@ FILES_WITH_PROBE_PATH = (
     "agent/templates/apache.conf",  # Apache refuses it after the lease expires.
     "agent/templates/index.html",
     "agent/features/apache_check.py",
-    "deploy/status/cluster_view.py",
+    "deploy/status/judging/cluster_view.py",
     "deploy/operations/drill/availability_sampler.py",
 )
 

@@ -26,8 +26,8 @@ from deploy.operations.drill.failover import Drill, choose_drill_target
 from deploy.operations.drill.report import DrillMove, DrillReport, render_report_html
 from deploy.release.edit import build_first_release
 from deploy.release.signing import format_allowed_signers
-from deploy.status.cluster_view import ClusterView
-from deploy.status.node_view import NodeView
+from deploy.status.judging.cluster_view import ClusterView
+from deploy.status.reading.node_view import NodeView
 from tests.deploy.support import fake_cluster
 from tests.deploy.support.fake_nodes import serve_in_turn
 from tests.deploy.support.releases import NODES, OWN_KEY

@@ -46,7 +46,10 @@ LAYERS = {
     "programs that are sent to a node": ("deploy.node_programs",),
     "cluster settings and plan": ("deploy.cluster",),
     "releases and stored state": ("deploy.release", "deploy.cloud_init", "deploy.state_dir"),
-    "cluster status": ("deploy.status",),
+    "status: reading": ("deploy.status", "deploy.status.reading"),
+    "status: explaining": ("deploy.status.explaining",),
+    "status: judging": ("deploy.status.judging",),
+    "status: history": ("deploy.status.history",),
     "back ends": ("deploy.azure", "deploy.lab", "deploy.lab.variants"),
     "display": ("deploy.display",),
     "workflows: Azure": ("deploy.operations", "deploy.operations.azure"),
@@ -148,8 +151,9 @@ def test_task_imports_no_other_task(name):
     assert [task for task in tasks if not name.startswith(task)] == []
 
 
-def test_each_workflow_is_in_a_folder():
-    assert [path.name for path in CHECKOUT.glob("deploy/operations/*.py")] == ["__init__.py"]
+@pytest.mark.parametrize("package", ["deploy/operations", "deploy/status"])
+def test_each_module_of_a_large_package_is_in_a_folder(package):
+    assert [path.name for path in CHECKOUT.glob(f"{package}/*.py")] == ["__init__.py"]
 
 
 @pytest.mark.parametrize("name", [name for name in MODULES if name.startswith("agent.rules.")])

@@ -15,7 +15,7 @@ from deploy.lab import LAB_STATE_DIR
 from deploy.operations.change.rollout_progress import RolloutMonitor
 from deploy.operations.lab import memory_limit
 from deploy.operations.lab.rollout import describe_rollout_failure, follow_rollout
-from deploy.status.lab_memory import (
+from deploy.status.explaining.lab_memory import (
     MEMORY_MESSAGE,
     explain_failed_lab_start,
     explain_failed_lab_writes,

@@ -10,8 +10,8 @@ from agent.features.service_ports import find_loopback_ports
 from agent.service.listeners import parse_listeners
 from deploy.operations.lab import rollout as lab_rollout
 from deploy.operations.lab.rollout import describe_rollout_failure, follow_rollout
-from deploy.status.cluster_view import ClusterView
-from deploy.status.node_view import NodeView
+from deploy.status.judging.cluster_view import ClusterView
+from deploy.status.reading.node_view import NodeView
 from tests.support.messages import assert_names
 
 

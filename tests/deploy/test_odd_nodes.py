@@ -13,16 +13,17 @@ from agent.util.json_codec import to_json
 from deploy.cli.status import history_command
 from deploy.display.history import render_history_table
 from deploy.display.status import Screen
-from deploy.status import fetch, history
-from deploy.status.cluster_view import (
+from deploy.status.history import role_history
+from deploy.status.judging.cluster_view import (
     build_cluster_view,
     describe_view_changes,
     parse_demo_writes,
     parse_haproxy_stats,
 )
-from deploy.status.fetch import PARSE_ERRORS, FetchResult, load_cluster_endpoints
-from deploy.status.heartbeat_size import predict_page_bytes
-from deploy.status.node_view import build_node_view
+from deploy.status.judging.heartbeat_size import predict_page_bytes
+from deploy.status.reading import fetch
+from deploy.status.reading.fetch import PARSE_ERRORS, FetchResult, load_cluster_endpoints
+from deploy.status.reading.node_view import build_node_view
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.deploy.support import fake_nodes
 from tests.deploy.support.fake_nodes import format_nodes_info
@@ -112,9 +113,9 @@ def test_damaged_history_line_loses_no_other_entry(endpoints, data):
     lines[index] = data.draw(mutate(lines[index]))
     responses = {"node1": respond(b"\n".join(lines)), "node2": respond(b"\n".join(NODE2_LOG))}
     with pytest.MonkeyPatch.context() as monkeypatch:
-        monkeypatch.setattr(history, "fetch_from_all_nodes", lambda *_, **__: responses)
-        merged = history.fetch_history(endpoints, NOW).filter_since(0)
-    assert len([*history.parse_history_entries(responses["node1"].body)]) >= len(lines) - 1
+        monkeypatch.setattr(role_history, "fetch_from_all_nodes", lambda *_, **__: responses)
+        merged = role_history.fetch_history(endpoints, NOW).filter_since(0)
+    assert len([*role_history.parse_history_entries(responses["node1"].body)]) >= len(lines) - 1
     assert "node3" in render(render_history_table(merged))
     assert json.loads(json.dumps(to_json(merged)))["moves"]
 
@@ -129,8 +130,8 @@ def test_history_shows_backward_clock_step(cluster):
 def test_history_ends_despite_huge_release_number():
     log = [*NODE1_LOG[:3]]
     log[1] = make_line(5, "node1", "", 1, release=10**10, codes={"reason": {"code": "drained"}})
-    entries = [*history.parse_history_entries(b"\n".join(log))]
-    assert [change.new_active for change in history.derive_role_changes([entries], NOW)] == [
+    entries = [*role_history.parse_history_entries(b"\n".join(log))]
+    assert [change.new_active for change in role_history.derive_role_changes([entries], NOW)] == [
         "node1",
         "node2",
     ]

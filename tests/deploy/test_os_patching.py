@@ -9,7 +9,7 @@ from agent.util.reason import Reason, collect_reason_fields
 from deploy.display.history import describe_patch_outages
 from deploy.operations.change.patch import cancel_patching
 from deploy.release.edit import describe_release_changes, drop_expired_directives, serialize_release
-from deploy.status.history import RoleChange
+from deploy.status.history.role_history import RoleChange
 from tests.deploy.support.releases import FIRST_RELEASE, NOW, with_settings
 from tests.support.messages import assert_names
 

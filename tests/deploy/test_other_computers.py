@@ -24,7 +24,7 @@ from deploy.release.signing import (
     sign_data,
     write_key_file,
 )
-from deploy.status.hints import wrap_node_commands
+from deploy.status.explaining.hints import wrap_node_commands
 from deploy.util.environment import format_install_hint, get_program_command
 from deploy.util.quoting import join_arguments
 from tests.deploy.support import fake_nodes

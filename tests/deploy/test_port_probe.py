@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from deploy.operations.drill.availability_sampler import BALANCER_TARGET, AvailabilitySampler
-from deploy.status import port_probe
-from deploy.status.cluster_view import fetch_cluster_view, poll_cluster_views
-from deploy.status.fetch import FetchResult, load_cluster_endpoints
+from deploy.status.judging.cluster_view import fetch_cluster_view, poll_cluster_views
+from deploy.status.reading import port_probe
+from deploy.status.reading.fetch import FetchResult, load_cluster_endpoints
 from tests.deploy.support import fake_nodes
 from tests.support.messages import assert_names
 

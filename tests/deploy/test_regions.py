@@ -8,7 +8,7 @@ import pytest
 
 from deploy.operations.drill import availability_sampler
 from deploy.operations.drill.availability_sampler import BALANCER_TARGET, AvailabilitySampler
-from deploy.status.fetch import load_cluster_endpoints
+from deploy.status.reading.fetch import load_cluster_endpoints
 from tests.deploy.support import fake_nodes
 from tests.support.messages import assert_names, names
 

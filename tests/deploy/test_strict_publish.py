@@ -18,8 +18,8 @@ from deploy.operations.change.apply_release import ClusterSession, publish_chang
 from deploy.operations.publish import strict
 from deploy.release import edit
 from deploy.release.service_stop import begin_stop
-from deploy.status.cluster_view import fetch_cluster_view
-from deploy.status.fetch import load_cluster_endpoints
+from deploy.status.judging.cluster_view import fetch_cluster_view
+from deploy.status.reading.fetch import load_cluster_endpoints
 from tests.deploy.support import fake_cluster
 from tests.support.http_server import CLOSES
 from tests.support.messages import assert_names
@@ -77,7 +77,7 @@ def project(cluster, monkeypatch):
     monkeypatch.setattr(strict, "FIREWALL_WAIT_SECONDS", 1)
     monkeypatch.setattr(strict, "TOLERATED_UNREACHABLE_POLLS", 2)
     monkeypatch.setattr(rollout_progress, "ROLLOUT_TIMEOUT_SECONDS", 0)
-    monkeypatch.setattr("deploy.status.cluster_view.MIN_SETTLING_SECONDS", 1)
+    monkeypatch.setattr("deploy.status.judging.cluster_view.MIN_SETTLING_SECONDS", 1)
     return Project(cluster)
 
 
@@ -86,7 +86,9 @@ def service_port(project, monkeypatch):
     """Return a function that makes the service's port "open", "refusing" or "silent"."""
     monkeypatch.setattr(rollout_progress, "MAX_OUTAGE_SECONDS", 0)
     monkeypatch.setattr(strict, "FETCH_TIMEOUT_SECONDS", 0.2)
-    monkeypatch.setattr("deploy.status.cluster_view.PortProbe.__init__.__defaults__", (0.2,))
+    monkeypatch.setattr(
+        "deploy.status.judging.cluster_view.PortProbe.__init__.__defaults__", (0.2,)
+    )
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = server.getsockname()
     project.cluster.sites.set_endpoints(load_balancer=f"tcp://127.0.0.1:{address[1]}")

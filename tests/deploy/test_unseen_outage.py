@@ -7,8 +7,8 @@ import pytest
 from agent.util.json_codec import to_json
 from agent.util.node_warning import NodeWarning
 from deploy.operations.change import rollout_progress
-from deploy.status.cluster_view import fetch_cluster_view
-from deploy.status.fetch import load_cluster_endpoints
+from deploy.status.judging.cluster_view import fetch_cluster_view
+from deploy.status.reading.fetch import load_cluster_endpoints
 from tests.deploy.support import fake_nodes
 from tests.support.messages import assert_names
 

@@ -3,13 +3,13 @@
 import pytest
 
 from deploy.cli.status import watch_command
-from deploy.status.cluster_view import (
+from deploy.status.judging.cluster_view import (
     ClusterView,
     DemoWrites,
     describe_view_changes,
     poll_cluster_views,
 )
-from deploy.status.fetch import FETCH_TIMEOUT_SECONDS, fetch_url, load_cluster_endpoints
+from deploy.status.reading.fetch import FETCH_TIMEOUT_SECONDS, fetch_url, load_cluster_endpoints
 from tests.deploy.support import fake_nodes
 from tests.deploy.support.fake_nodes import serve_in_turn
 from tests.support.http_server import (

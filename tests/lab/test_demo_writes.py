@@ -13,8 +13,8 @@ import pytest
 from deploy.lab import collector, demo
 from deploy.lab.collector import Collector, CollectorServer, WriteRecord, read_writes
 from deploy.lab.writer import TIMEOUT_SECONDS
-from deploy.status.cluster_view import parse_demo_writes
-from deploy.status.fetch import fetch_url
+from deploy.status.judging.cluster_view import parse_demo_writes
+from deploy.status.reading.fetch import fetch_url
 from tests.lab.experiments.roles import FAULTS, choose_fault
 from tests.lab.support.host import wait_for
 from tests.lab.support.writes import describe_overlaps, list_active_terms, measure_write_gap

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from deploy.status.hints import collect_reason_codes
+from deploy.status.reading.reason_codes import collect_reason_codes
 from tests.lab.support.disk_lab import SLOW_SECONDS, run_script
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.service_lab import ServiceLab

@@ -7,7 +7,7 @@ import pytest
 
 from deploy.lab import LOAD_BALANCER_IP
 from deploy.lab.cloud_services import LAB_SITE_DIR
-from deploy.status.fetch import fetch_url
+from deploy.status.reading.fetch import fetch_url
 from tests.docs.support.documents import read_document
 from tests.lab.support.disk_lab import SLOW_SECONDS
 from tests.lab.support.marks import with_no_lab

@@ -18,9 +18,9 @@ from functools import partial
 import pytest
 
 from deploy.lab import LAB_STATE_DIR, LOAD_BALANCER_IP
-from deploy.status.cluster_view import Verdict, fetch_cluster_view
-from deploy.status.fetch import load_cluster_endpoints
-from deploy.status.problems import find_problems
+from deploy.status.explaining.diagnosis import find_problems
+from deploy.status.judging.cluster_view import Verdict, fetch_cluster_view
+from deploy.status.reading.fetch import load_cluster_endpoints
 from tests.lab.support.applications import Client, choose_example_suite, mariadb
 from tests.lab.support.cluster import repeat_in_background, run_and_check
 from tests.lab.support.marks import with_no_lab

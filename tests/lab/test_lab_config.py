@@ -13,7 +13,7 @@ from deploy.operations.lab import life_cycle as lab_operations
 from deploy.operations.lab.life_cycle import resolve_lab_config
 from deploy.release.edit import WEBHOOK_URL_PATTERN
 from deploy.release.signing import decrypt_text, ensure_generated_key
-from deploy.status.fetch import load_cluster_endpoints
+from deploy.status.reading.fetch import load_cluster_endpoints
 from deploy.util.environment import RootRequiredError
 from tests.lab.support.host import write_lab_state
 from tests.support.messages import assert_names, raises_naming

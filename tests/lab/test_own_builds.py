@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from deploy.lab import LOAD_BALANCER_IP
-from deploy.status.fetch import fetch_url
+from deploy.status.reading.fetch import fetch_url
 from tests.lab.support.build_tools import build_with_npm, build_with_pip
 from tests.lab.support.disk_lab import SLOW_SECONDS
 from tests.lab.support.marks import with_no_lab

@@ -15,8 +15,8 @@ from deploy.lab.packages import CACHE_BIND_OPTION
 from deploy.lab.state import Lab, build_lab_plan, save_endpoints, save_lab
 from deploy.operations.lab import life_cycle as lab_operations
 from deploy.operations.lab.differences import choose_suite
-from deploy.status.cluster_view import Verdict, fetch_cluster_view
-from deploy.status.fetch import fetch_url, load_cluster_endpoints
+from deploy.status.judging.cluster_view import Verdict, fetch_cluster_view
+from deploy.status.reading.fetch import fetch_url, load_cluster_endpoints
 from tests.lab.support.cluster import boot_lock
 from tests.lab.support.defaults import PATCH_WINDOW
 from tests.lab.support.marks import with_no_lab

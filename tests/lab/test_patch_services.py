@@ -18,8 +18,8 @@ import pytest
 
 from deploy import CommandError
 from deploy.lab import LAB_STATE_DIR
-from deploy.status.cluster_view import Verdict, fetch_cluster_view
-from deploy.status.fetch import load_cluster_endpoints
+from deploy.status.judging.cluster_view import Verdict, fetch_cluster_view
+from deploy.status.reading.fetch import load_cluster_endpoints
 from tests.lab.support.cluster import run_cli
 from tests.lab.support.defaults import SUITE
 from tests.lab.support.disk_lab import SLOW_SECONDS

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 from deploy.cli.status import status_command
 from deploy.lab import LAB_STATE_DIR
-from deploy.status.fetch import fetch_url
+from deploy.status.reading.fetch import fetch_url
 from tests.lab.support.cluster import CHECKOUT, run_cli, run_lab
 from tests.lab.support.defaults import INIT_OPTIONS
 from tests.lab.support.host import fetch_cluster_status

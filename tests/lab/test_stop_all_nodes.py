@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from deploy.lab import LAB_STATE_DIR, LOAD_BALANCER_IP
-from deploy.status.fetch import fetch_url
+from deploy.status.reading.fetch import fetch_url
 from tests.docs.support.documents import FENCED_BLOCK, read_document
 from tests.lab.support.cluster import run_and_check
 from tests.lab.support.disk_lab import SLOW_SECONDS

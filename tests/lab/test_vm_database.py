@@ -14,8 +14,8 @@ from deploy.lab import node as lab_node
 from deploy.lab.state import require_lab
 from deploy.lab.variants import qemu, vm_image
 from deploy.release.edit import set_failback, set_preferred_node
-from deploy.status.cluster_view import fetch_cluster_view
-from deploy.status.fetch import load_cluster_endpoints
+from deploy.status.judging.cluster_view import fetch_cluster_view
+from deploy.status.reading.fetch import load_cluster_endpoints
 from tests.lab.support import applications
 from tests.lab.support.cluster import BootedLab, publish_release_change
 from tests.lab.support.guests import find_skip_reason

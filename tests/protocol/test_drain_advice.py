@@ -2,8 +2,8 @@
 
 import pytest
 
-from deploy.status.node_view import NodeView
-from deploy.status.turns import describe_end_of_turn
+from deploy.status.explaining.turns import describe_end_of_turn
+from deploy.status.reading.node_view import NodeView
 from tests.protocol.simulator.units import MAIN
 from tests.protocol.support.clusters import AGENT, start_cluster
 from tests.protocol.test_jobs import change_contexts

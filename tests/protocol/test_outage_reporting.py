@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import pytest
 
-from deploy.status.cluster_view import build_cluster_view
-from deploy.status.fetch import ClusterEndpoints, FetchResult
-from deploy.status.node_view import NodeView
+from deploy.status.judging.cluster_view import build_cluster_view
+from deploy.status.reading.fetch import ClusterEndpoints, FetchResult
+from deploy.status.reading.node_view import NodeView
 from tests.protocol.simulator.faults import Faults
 from tests.protocol.support import clusters
 from tests.protocol.support.clusters import AGENT, DEFAULT_PACE, seeds

@@ -3,7 +3,7 @@
 import time
 
 from agent.config.release import Release
-from deploy.status.cluster_view import ClusterView
+from deploy.status.judging.cluster_view import ClusterView
 
 
 def is_failback_immediate(release: Release) -> bool:

@@ -4,9 +4,9 @@ import time
 from dataclasses import dataclass
 
 from agent.rules.application_rollout import ROLLOUT_RETRY_SECONDS
-from deploy.status.cluster_view import ClusterView, compute_settling_seconds
-from deploy.status.hints import format_hint, format_name_list
-from deploy.status.version_state import (
+from deploy.status.explaining.hints import format_hint, format_name_list
+from deploy.status.judging.cluster_view import ClusterView, compute_settling_seconds
+from deploy.status.judging.version_state import (
     VersionState,
     judge_version,
     list_nodes_in_state,

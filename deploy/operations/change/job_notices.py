@@ -2,8 +2,8 @@
 
 from agent.config.release import Release
 from agent.util.clocks import format_utc
-from deploy.status.cluster_view import ClusterView
-from deploy.status.hints import format_name_list
+from deploy.status.explaining.hints import format_name_list
+from deploy.status.judging.cluster_view import ClusterView
 
 
 def describe_job_wait(view: ClusterView, release: Release) -> str | None:

@@ -16,18 +16,22 @@ from deploy.operations.change.apply_release import (
 from deploy.operations.change.eligibility import describe_imminent_failback
 from deploy.operations.change.failing_standbys import FailingStandbys, describe_failing_standbys
 from deploy.release.service_stop import get_service_stop
-from deploy.status.cluster_view import ClusterView, Verdict, find_lagging_nodes
-from deploy.status.hints import find_remedy, format_hint
-from deploy.status.lab_memory import describe_memory_shortage, is_lab_full, is_lab_nearly_full
-from deploy.status.node_view import NodeView
-from deploy.status.trial import describe_trial
-from deploy.status.version_state import (
+from deploy.status.explaining.hints import find_remedy, format_hint
+from deploy.status.explaining.lab_memory import (
+    describe_memory_shortage,
+    is_lab_full,
+    is_lab_nearly_full,
+)
+from deploy.status.explaining.trial import describe_trial
+from deploy.status.judging.cluster_view import ClusterView, Verdict, find_lagging_nodes
+from deploy.status.judging.version_state import (
     VersionState,
     has_version_failed,
     is_version_replaced,
     judge_version,
     list_nodes_in_state,
 )
+from deploy.status.reading.node_view import NodeView
 
 ROLLOUT_TIMEOUT_SECONDS = 3600.0
 MAX_OUTAGE_SECONDS = 60.0

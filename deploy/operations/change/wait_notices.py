@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from agent.config.release import Release
-from deploy.status.cluster_view import ClusterView, Verdict, find_lagging_nodes
-from deploy.status.hints import format_name_list
-from deploy.status.trial import describe_trial
+from deploy.status.explaining.hints import format_name_list
+from deploy.status.explaining.trial import describe_trial
+from deploy.status.judging.cluster_view import ClusterView, Verdict, find_lagging_nodes
 
 QUIET_SECONDS = 10
 

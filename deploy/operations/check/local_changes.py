@@ -5,7 +5,7 @@ from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from deploy.operations.check.report import CheckFinding
-from deploy.status.fetch import sanitize_text
+from deploy.status.reading.fetch import sanitize_text
 
 MAX_LISTED_NAMES = 10
 ALL_NODES_SECONDS = 60  # `shell all` runs a command on one node after the other, within this time.

@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from deploy.status.fetch import PARSE_ERRORS, sanitize_text
+from deploy.status.reading.fetch import PARSE_ERRORS, sanitize_text
 
 PROBLEM_PREFIX = "loader.py: "
 

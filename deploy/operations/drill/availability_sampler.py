@@ -14,9 +14,9 @@ from itertools import groupby, pairwise
 from typing import Annotated, NamedTuple
 
 from agent.util.clocks import format_utc_ms
-from deploy.status.dns import probe_dns_frontend
-from deploy.status.fetch import ClusterEndpoints, fetch_url
-from deploy.status.port_probe import PortProbe, is_untestable_port
+from deploy.status.reading.dns_probe import probe_dns_frontend
+from deploy.status.reading.fetch import ClusterEndpoints, fetch_url
+from deploy.status.reading.port_probe import PortProbe, is_untestable_port
 
 SAMPLE_INTERVAL_SECONDS = 0.1
 REQUEST_TIMEOUT_SECONDS = 1.0

@@ -41,8 +41,13 @@ from deploy.operations.lab.life_cycle import handle_termination_signals, set_nod
 from deploy.release.edit import ReleaseEdit, format_key_label, set_preferred_node
 from deploy.release.signing import read_public_key
 from deploy.state_dir import StateDir
-from deploy.status.cluster_view import ClusterView, Verdict, fetch_cluster_view, poll_cluster_views
-from deploy.status.fetch import load_cluster_endpoints
+from deploy.status.judging.cluster_view import (
+    ClusterView,
+    Verdict,
+    fetch_cluster_view,
+    poll_cluster_views,
+)
+from deploy.status.reading.fetch import load_cluster_endpoints
 
 PREFERENCE_TTL_SECONDS = 600
 """The drill's switchover expires after this time, in case this computer dies during the drill."""

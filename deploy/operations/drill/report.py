@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 from agent.util.json_codec import to_json
 from deploy.operations.drill.availability_sampler import AvailabilityGap
-from deploy.status.port_probe import is_untestable_port
+from deploy.status.reading.port_probe import is_untestable_port
 
 
 @dataclass(frozen=True)

@@ -93,8 +93,8 @@ from deploy.release.signing import (
     format_allowed_signers,
     read_public_key,
 )
-from deploy.status.cluster_view import poll_cluster_views
-from deploy.status.fetch import load_cluster_endpoints
+from deploy.status.judging.cluster_view import poll_cluster_views
+from deploy.status.reading.fetch import load_cluster_endpoints
 from deploy.util.checkout import CHECKOUT_DIR, DEFAULT_NODES_FILE
 from deploy.util.files import format_json
 from deploy.util.programs import require_program

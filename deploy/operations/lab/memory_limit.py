@@ -8,7 +8,7 @@ from deploy.lab.cloud_services import LAB_SITE_DIR
 from deploy.release.application_files import decrypt_checksums, get_application_file_path
 from deploy.release.publish import load_cached_release
 from deploy.state_dir import StateDir
-from deploy.status.lab_memory import describe_memory_shortage, measure_free_lab_bytes
+from deploy.status.explaining.lab_memory import describe_memory_shortage, measure_free_lab_bytes
 
 COPIES_ON_A_NODE = 2  # A node needs one more while it installs.
 

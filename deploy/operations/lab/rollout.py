@@ -9,17 +9,20 @@ from deploy.operations.change.rollout_progress import (
     describe_hidden_changes,
     describe_needed_action,
 )
-from deploy.status.cluster_view import ClusterView, Verdict
-from deploy.status.hints import (
+from deploy.status.explaining.hints import format_hint, format_name_list
+from deploy.status.explaining.lab_memory import (
+    describe_memory_shortage,
+    is_lab_full,
+    is_lab_nearly_full,
+)
+from deploy.status.judging.cluster_view import ClusterView, Verdict
+from deploy.status.judging.version_state import VersionState, judge_version, list_nodes_in_state
+from deploy.status.reading.node_view import NodeView
+from deploy.status.reading.reason_codes import (
     APPLICATION_FAILURE_CODES,
     SERVICE_FAILURE_CODES,
     collect_reason_codes,
-    format_hint,
-    format_name_list,
 )
-from deploy.status.lab_memory import describe_memory_shortage, is_lab_full, is_lab_nearly_full
-from deploy.status.node_view import NodeView
-from deploy.status.version_state import VersionState, judge_version, list_nodes_in_state
 from deploy.util.environment import get_program_command
 
 APPLICATION_GRACE_SECONDS = 30.0

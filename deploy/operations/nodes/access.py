@@ -29,8 +29,8 @@ from deploy.lab.node import build_exec_command
 from deploy.lab.state import require_lab
 from deploy.node_programs import node_program
 from deploy.state_dir import StateDir
-from deploy.status.cluster_view import ClusterView, fetch_cluster_view
-from deploy.status.fetch import PARSE_ERRORS, load_cluster_endpoints, sanitize_text
+from deploy.status.judging.cluster_view import ClusterView, fetch_cluster_view
+from deploy.status.reading.fetch import PARSE_ERRORS, load_cluster_endpoints, sanitize_text
 from deploy.util.programs import require_program
 
 DISK_MOVE_SECONDS = 60

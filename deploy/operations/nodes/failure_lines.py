@@ -23,8 +23,8 @@ from deploy.operations.nodes.journals import (
     rank_latest_errors,
     read_journals,
 )
-from deploy.status.failing_nodes import SETUP_UNIT, FailingNode
-from deploy.status.fetch import sanitize_text
+from deploy.status.judging.failing_nodes import SETUP_UNIT, FailingNode
+from deploy.status.reading.fetch import sanitize_text
 
 TIMEOUT_SECONDS = 2.9
 MAX_ENTRIES = 2000

@@ -29,8 +29,8 @@ from deploy.operations.nodes.access import (
     NodeAccessError,
     encode_call,
 )
-from deploy.status.failing_nodes import SETUP_UNIT
-from deploy.status.fetch import PARSE_ERRORS
+from deploy.status.judging.failing_nodes import SETUP_UNIT
+from deploy.status.reading.fetch import PARSE_ERRORS
 
 MAX_ENTRIES_PER_NODE = 50_000
 MAX_ENTRY_BYTES = 1 << 20

@@ -22,19 +22,31 @@ from deploy.operations.change.rollout_progress import RolloutMonitor, get_versio
 from deploy.release.publish import Publication, SignedRelease, is_already_published
 from deploy.release.service_stop import get_service_stop
 from deploy.state_dir import StateDir
-from deploy.status.cluster_view import (
+from deploy.status.explaining.hints import format_name_list
+from deploy.status.explaining.unfinished_stop import is_service_stopped
+from deploy.status.judging.cluster_view import (
     ClusterView,
     Verdict,
     compute_settling_seconds,
     fetch_cluster_view,
     poll_cluster_views,
 )
-from deploy.status.fetch import FETCH_TIMEOUT_SECONDS, ClusterEndpoints, load_cluster_endpoints
-from deploy.status.hints import format_name_list
-from deploy.status.node_view import NodeView
-from deploy.status.port_probe import is_service_port_tested, is_untestable_port, omit_port_test
-from deploy.status.service_stop import is_service_stopped
-from deploy.status.version_state import VersionState, judge_version, list_successors_with_version
+from deploy.status.judging.version_state import (
+    VersionState,
+    judge_version,
+    list_successors_with_version,
+)
+from deploy.status.reading.fetch import (
+    FETCH_TIMEOUT_SECONDS,
+    ClusterEndpoints,
+    load_cluster_endpoints,
+)
+from deploy.status.reading.node_view import NodeView
+from deploy.status.reading.port_probe import (
+    is_service_port_tested,
+    is_untestable_port,
+    omit_port_test,
+)
 
 FIREWALL_WAIT_SECONDS = 90.0
 """How long the nodes may take to answer, because a new firewall rule does not work at once."""

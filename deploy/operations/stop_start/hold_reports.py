@@ -27,16 +27,16 @@ from deploy.operations.stop_start.start_monitor import NodeWatch
 from deploy.release.edit import ReleaseEdit, drop_expired_directives, validate_may_sign
 from deploy.release.publish import Publication, SignedRelease
 from deploy.release.service_stop import get_service_stop
-from deploy.status.fetch import (
+from deploy.status.explaining.hints import format_name_list
+from deploy.status.explaining.start_advice import VersionChoice, find_version_choice
+from deploy.status.reading.fetch import (
     PARSE_ERRORS,
     ClusterEndpoints,
     FetchResult,
     load_cluster_endpoints,
     sanitize_json,
 )
-from deploy.status.hints import format_name_list
-from deploy.status.node_view import NodeView, build_node_view
-from deploy.status.version_choice import VersionChoice, find_version_choice
+from deploy.status.reading.node_view import NodeView, build_node_view
 
 
 class HoldState(NamedTuple):

@@ -11,12 +11,12 @@ from deploy.operations.nodes.access import NodeAccessError
 from deploy.operations.stop_start.hold_reports import NodeReport, NodeSurvey
 from deploy.operations.stop_start.start_monitor import describe_loss
 from deploy.operations.stop_start.stop_service import wait_for_hold
-from deploy.status.cluster_view import fetch_cluster_view
-from deploy.status.failing_nodes import CLOCK_MARGIN_SECONDS, FailingNode
-from deploy.status.fetch import sanitize_text
-from deploy.status.hints import collect_reason_codes
-from deploy.status.node_view import NodeView
-from deploy.status.version_state import has_version_failed
+from deploy.status.judging.cluster_view import fetch_cluster_view
+from deploy.status.judging.failing_nodes import CLOCK_MARGIN_SECONDS, FailingNode
+from deploy.status.judging.version_state import has_version_failed
+from deploy.status.reading.fetch import sanitize_text
+from deploy.status.reading.node_view import NodeView
+from deploy.status.reading.reason_codes import collect_reason_codes
 
 RESUME_TIMEOUT_SECONDS = 110  # `NodeAccess.call` gives up after two minutes.
 ELECTION_SLACK_SECONDS = 60

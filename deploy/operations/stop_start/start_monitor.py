@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Collection, Iterable
 
 from deploy.operations.change.rollout_progress import ProgressLog
-from deploy.status.node_view import NodeView
+from deploy.status.reading.node_view import NodeView
 
 LOSS_SECONDS = 5
 """A busy node may miss a request, so a node counts as lost only after this long."""

@@ -32,10 +32,10 @@ from deploy.release.service_stop import (
     move_data_to_canary,
     request_trial,
 )
-from deploy.status.failing_nodes import SETUP_UNIT
-from deploy.status.node_view import NodeView
-from deploy.status.version_choice import NO_SHARED_DISK, find_canary_obstacle
-from deploy.status.version_state import VersionState, has_version_failed, judge_version
+from deploy.status.explaining.start_advice import NO_SHARED_DISK, find_canary_obstacle
+from deploy.status.judging.failing_nodes import SETUP_UNIT
+from deploy.status.judging.version_state import VersionState, has_version_failed, judge_version
+from deploy.status.reading.node_view import NodeView
 
 ABSENCE_SECONDS = 120  # An installation may reboot its node.
 TRIAL_TIMEOUT_SECONDS = 900

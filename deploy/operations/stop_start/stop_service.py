@@ -20,10 +20,10 @@ from deploy.release.service_stop import (
     begin_stop,
     list_nodes_that_may_serve,
 )
-from deploy.status.hints import format_name_list
-from deploy.status.node_view import NodeView
-from deploy.status.outage import has_service_failed
-from deploy.status.version_choice import VersionChoice
+from deploy.status.explaining.hints import format_name_list
+from deploy.status.explaining.outage_cause import has_service_failed
+from deploy.status.explaining.start_advice import VersionChoice
+from deploy.status.reading.node_view import NodeView
 
 STOP_TIMEOUT_SECONDS = 300
 CRASH_LOOP_SECONDS = 300

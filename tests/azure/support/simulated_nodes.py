@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 from deploy.prove.temporary_cluster import TemporaryCluster
 from deploy.release.publish import CURRENT_RELEASE_PATH
-from deploy.status.fetch import fetch_url
+from deploy.status.reading.fetch import fetch_url
 from deploy.util.files import write_json
 from tests.agent.support.fake_clock import LONG
 from tests.azure.support.fake_azure import azure as fake_azure

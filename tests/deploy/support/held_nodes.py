@@ -20,7 +20,7 @@ from deploy.operations.change.apply_release import ClusterSession, publish_chang
 from deploy.operations.nodes.access import NodeAccess, NodeAccessError
 from deploy.operations.stop_start import resume_node, start_monitor, start_version, stop_service
 from deploy.release.service_stop import begin_stop, record_version_in_stop
-from deploy.status import cluster_view
+from deploy.status.judging import cluster_view
 from tests.deploy.support.fake_nodes import NODES
 from tests.support.http_server import Page
 

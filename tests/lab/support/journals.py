@@ -6,8 +6,8 @@ from deploy import CommandError
 from deploy.lab.node import build_exec_command
 from deploy.lab.process import run_checked
 from deploy.lab.state import require_lab
-from deploy.status.fetch import fetch_from_all_nodes, load_cluster_endpoints
-from deploy.status.history import MAX_HISTORY_BYTES
+from deploy.status.history.role_history import MAX_HISTORY_BYTES
+from deploy.status.reading.fetch import fetch_from_all_nodes, load_cluster_endpoints
 
 JOURNAL_COMMAND = ("journalctl", "--no-pager", "--output=short-precise", "--lines=300")
 HISTORY_LINES = 100

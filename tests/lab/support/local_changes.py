@@ -3,9 +3,9 @@
 from deploy.lab import LAB_STATE_DIR
 from deploy.operations.check.compare_nodes import compare_nodes
 from deploy.operations.nodes.access import find_active_node, open_node_access
-from deploy.status.cluster_view import fetch_cluster_view
-from deploy.status.differing_units import find_differing_units
-from deploy.status.fetch import load_cluster_endpoints
+from deploy.status.explaining.differing_units import find_differing_units
+from deploy.status.judging.cluster_view import fetch_cluster_view
+from deploy.status.reading.fetch import load_cluster_endpoints
 
 
 def assert_no_local_changes():

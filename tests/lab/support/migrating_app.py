@@ -5,7 +5,7 @@ import shutil
 from pathlib import Path
 
 from deploy.lab import LOAD_BALANCER_IP
-from deploy.status.fetch import fetch_url
+from deploy.status.reading.fetch import fetch_url
 from tests.docs.support.documents import DOCS_DIR
 from tests.lab.support.disk_lab import SLOW_SECONDS
 from tests.lab.support.example_pages import add_settings, create_example_lab, read_blocks

@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 from agent.util.json_codec import to_json
 from deploy.lab import LAB_STATE_DIR
-from deploy.status.cluster_view import fetch_cluster_view
-from deploy.status.fetch import load_cluster_endpoints
+from deploy.status.judging.cluster_view import fetch_cluster_view
+from deploy.status.reading.fetch import load_cluster_endpoints
 from tests.lab.support.sampler import measure_longest_gap
 from tests.lab.support.twin.sites import try_run_on, wait_until
 

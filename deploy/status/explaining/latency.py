@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from agent import ConfigError
 from agent.config.timing import derive_timing
-from deploy.status.node_view import NodeView
+from deploy.status.reading.node_view import NodeView
 
 MAX_ROUND_TRIP_FRACTION = 0.75
 """Requests often time out if a round trip takes more than this fraction of their timeout."""

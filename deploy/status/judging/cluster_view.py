@@ -17,8 +17,12 @@ from typing import Annotated, NamedTuple
 from urllib.parse import urlsplit
 
 from agent.util.json_codec import OMIT_IF_DEFAULT, from_json
-from deploy.status.dns import probe_dns_frontend
-from deploy.status.fetch import (
+from deploy.status.explaining.hints import format_hint, format_name_list, restore_backticks
+from deploy.status.explaining.lab_memory import MEMORY_MESSAGE, is_lab_full
+from deploy.status.explaining.outage_cause import explain_outage
+from deploy.status.explaining.unfinished_stop import NO_FAILOVER_VERDICT, is_failover_held
+from deploy.status.reading.dns_probe import probe_dns_frontend
+from deploy.status.reading.fetch import (
     FETCH_TIMEOUT_SECONDS,
     PARSE_ERRORS,
     ClusterEndpoints,
@@ -27,12 +31,8 @@ from deploy.status.fetch import (
     parse_json_object,
     sanitize_text,
 )
-from deploy.status.hints import format_hint, format_name_list, restore_backticks
-from deploy.status.lab_memory import MEMORY_MESSAGE, is_lab_full
-from deploy.status.node_view import PEER_RESPONDS, NodeView, build_node_view
-from deploy.status.outage import explain_outage
-from deploy.status.port_probe import PortProbe, is_service_port_tested
-from deploy.status.service_stop import NO_FAILOVER_VERDICT, is_failover_held
+from deploy.status.reading.node_view import PEER_RESPONDS, NodeView, build_node_view
+from deploy.status.reading.port_probe import PortProbe, is_service_port_tested
 
 MIN_SETTLING_SECONDS = 10.0
 SETTLING_CYCLES = 3

@@ -3,8 +3,8 @@
 from collections.abc import Iterator, Sequence
 
 from deploy.release.supported_versions import UPGRADE_STEP, is_version_too_old
-from deploy.status.node_view import NodeView
-from deploy.status.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem
+from deploy.status.explaining.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem
+from deploy.status.reading.node_view import NodeView
 
 
 def list_nodes_with_old_agent(nodes: Sequence[NodeView]) -> tuple[str, ...]:

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from agent.protocol.rollout import APPLICATION_TRIAL_SECONDS
-from deploy.status.node_view import NodeView
+from deploy.status.reading.node_view import NodeView
 
 
 def describe_trial(nodes: Sequence[NodeView]) -> str:

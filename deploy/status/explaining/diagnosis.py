@@ -3,27 +3,27 @@
 import math
 from collections.abc import Iterator, Sequence
 
-from deploy.status.agent_versions import find_old_agents
-from deploy.status.contact_problems import SYSTEM_DISK_CODES, find_contact_problems
-from deploy.status.differing_units import find_differing_units
-from deploy.status.fetch import ClusterEndpoints
-from deploy.status.hints import (
+from deploy.status.explaining.contact_problems import SYSTEM_DISK_CODES, find_contact_problems
+from deploy.status.explaining.differing_units import find_differing_units
+from deploy.status.explaining.hints import (
     NODE_COMMAND_PATTERN,
     capitalize,
     format_name_list,
     wrap_node_commands,
 )
-from deploy.status.lab_memory import (
+from deploy.status.explaining.lab_memory import (
     MEMORY_MESSAGE,
     MEMORY_REMEDY,
     is_lab_full,
     is_lab_nearly_full,
 )
-from deploy.status.node_view import NodeView
-from deploy.status.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem
-from deploy.status.reported_problems import find_quorum_problems, find_reported_problems
-from deploy.status.service_stop import find_unfinished_stop, omit_effects_of_stop
-from deploy.status.trial import describe_trial
+from deploy.status.explaining.old_agents import find_old_agents
+from deploy.status.explaining.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem
+from deploy.status.explaining.reported_problems import find_quorum_problems, find_reported_problems
+from deploy.status.explaining.trial import describe_trial
+from deploy.status.explaining.unfinished_stop import find_unfinished_stop, omit_effects_of_stop
+from deploy.status.reading.fetch import ClusterEndpoints
+from deploy.status.reading.node_view import NodeView
 
 LOG_MARGIN_HOURS = 0.25  # An error precedes the failover, and the operator needs time to react.
 DISK_SPACE_CODES = {"disk_full", "disk_nearly_full", *SYSTEM_DISK_CODES}

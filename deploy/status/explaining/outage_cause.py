@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from agent.service.systemd import DISK_UNIT
-from deploy.status.fetch import ClusterEndpoints
-from deploy.status.hints import (
+from deploy.status.explaining.diagnosis import find_problems
+from deploy.status.explaining.hints import (
     MAKE_ACTIVE,
     READ_LOGS,
     WATCH,
@@ -14,22 +14,22 @@ from deploy.status.hints import (
     find_remedy,
     wrap_node_commands,
 )
-from deploy.status.node_view import NodeView
-from deploy.status.problem import Priority, Problem
-from deploy.status.problems import find_problems
-from deploy.status.service_stop import (
+from deploy.status.explaining.problem import Priority, Problem
+from deploy.status.explaining.trial import describe_trial
+from deploy.status.explaining.turns import (
+    describe_end_of_turn,
+    describe_forgotten_stop,
+    find_node_with_forgotten_stop,
+)
+from deploy.status.explaining.unfinished_stop import (
     RUN_START,
     advise_after_failed_start,
     describe_service_stop,
     find_stop,
     is_service_stopped,
 )
-from deploy.status.trial import describe_trial
-from deploy.status.turns import (
-    describe_end_of_turn,
-    describe_forgotten_stop,
-    find_node_with_forgotten_stop,
-)
+from deploy.status.reading.fetch import ClusterEndpoints
+from deploy.status.reading.node_view import NodeView
 
 NOT_SERVED = "Clients are NOT served"
 POSSIBLY_NOT_SERVED = "Clients might not be served"

@@ -9,9 +9,10 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
 from agent.service.systemd import DISK_UNIT
-from deploy.status.hints import collect_reason_codes, escape_backticks, format_name_list
-from deploy.status.node_view import NodeView
-from deploy.status.problem import Priority, Problem
+from deploy.status.explaining.hints import escape_backticks, format_name_list
+from deploy.status.explaining.problem import Priority, Problem
+from deploy.status.reading.node_view import NodeView
+from deploy.status.reading.reason_codes import collect_reason_codes
 
 UNSETTLED_CODES = {"unit_is_new", "unit_not_enabled", "units_unknown"}
 """With these reasons, a node already says that its units differ, or is still looking them up."""

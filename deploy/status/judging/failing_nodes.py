@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from deploy.status.cluster_view import ClusterView, Verdict
-from deploy.status.hints import collect_reason_codes
-from deploy.status.node_view import NodeView
-from deploy.status.outage import collect_recently_active_nodes
-from deploy.status.turns import is_ordinary_start
+from deploy.status.explaining.outage_cause import collect_recently_active_nodes
+from deploy.status.explaining.turns import is_ordinary_start
+from deploy.status.judging.cluster_view import ClusterView, Verdict
+from deploy.status.reading.node_view import NodeView
+from deploy.status.reading.reason_codes import collect_reason_codes
 
 SETUP_UNIT = "setup.service"
 CLOCK_MARGIN_SECONDS = 3  # The times in a status are rounded, and are taken once in each cycle.

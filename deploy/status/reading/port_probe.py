@@ -10,7 +10,12 @@ from collections.abc import Hashable
 from dataclasses import replace
 from urllib.parse import urlsplit
 
-from deploy.status.fetch import FETCH_TIMEOUT_SECONDS, ClusterEndpoints, FetchResult, fetch_url
+from deploy.status.reading.fetch import (
+    FETCH_TIMEOUT_SECONDS,
+    ClusterEndpoints,
+    FetchResult,
+    fetch_url,
+)
 
 MYSQL_PORT = 3306
 """MySQL and MariaDB block an address after 100 such connections, however slowly they come."""

@@ -3,9 +3,9 @@
 from enum import Enum, auto
 
 from agent.config.release import Application, Release
-from deploy.status.cluster_view import ClusterView
-from deploy.status.hints import collect_reason_codes
-from deploy.status.node_view import NodeView
+from deploy.status.judging.cluster_view import ClusterView
+from deploy.status.reading.node_view import NodeView
+from deploy.status.reading.reason_codes import collect_reason_codes
 
 
 class VersionState(Enum):

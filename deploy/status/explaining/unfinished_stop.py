@@ -8,10 +8,13 @@ from collections.abc import Sequence
 
 from agent.config.service_stop import ServiceStop
 from agent.service.systemd import DISK_UNIT, omit_service_check
-from deploy.status.hints import READ_LOGS, escape_backticks, format_name_list
-from deploy.status.node_view import NodeView
-from deploy.status.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem
-from deploy.status.version_choice import describe_version_choice, find_reported_version_choice
+from deploy.status.explaining.hints import READ_LOGS, escape_backticks, format_name_list
+from deploy.status.explaining.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem
+from deploy.status.explaining.start_advice import (
+    describe_version_choice,
+    find_reported_version_choice,
+)
+from deploy.status.reading.node_view import NodeView
 
 STOPPED_VERDICT = "Clients are NOT served, because the service is stopped for work on its data."
 NO_FAILOVER_VERDICT = "No standby can take over, because `stop` is not completely undone."

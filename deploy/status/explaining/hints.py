@@ -1,4 +1,4 @@
-"""Read the reason codes that nodes report, and word remedies for the operator's computer.
+"""Word the remedy for each reason code, with commands for the operator's computer.
 
 A remedy has its commands in backticks. A command that begins with `active-passive` runs on the
 operator's computer, and any other runs as root on the node. docs/codes.md lists the codes.
@@ -7,25 +7,11 @@ operator's computer, and any other runs as root on the node. docs/codes.md lists
 import re
 import shlex
 import sys
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from agent.util.node_warning import PUBLISH_COMMAND
+from deploy.status.reading.reason_codes import ReasonFields, walk_causes
 from deploy.util.quoting import join_arguments, quote_argument
-
-ReasonFields = Mapping[str, Any]
-"""A machine-readable reason: a "code", its string fields, and optionally a nested "cause"."""
-
-SERVICE_FAILURE_CODES = {"service_failed", "service_not_started", "service_stopped"}
-APPLICATION_FAILURE_CODES = {"application_failed", "application_unreadable", "setup_failed"}
-LONG_TERM_PASSIVE_CODES = {
-    *SERVICE_FAILURE_CODES,
-    "late_start",
-    "resting",
-    "stopped_by_hand",
-    "unit_not_enabled",
-}
-"""The codes with which a node stays passive for a long time, or until it is repaired."""
 
 SHELL_COMMAND = "active-passive shell {} --"
 ARGUMENTS_PATTERN = r"""(?:'[^']*'|"[^"]*"|[^`'"])+"""
@@ -110,29 +96,6 @@ REMEDY_BY_CODE_DURING_STOP = REMEDY_BY_CODE | {
     "stopped_by_hand": READ_LOGS,
 }
 """The remedies for the node that has the data of a stop, where only `start` may try again."""
-
-
-def walk_causes(reason: ReasonFields) -> Iterator[ReasonFields]:
-    """Yield a reason and then each of its nested causes."""
-    while reason:
-        yield reason
-        reason = reason.get("cause", {})
-
-
-def is_valid_reason(reason: Any) -> bool:
-    """Return whether a reason and all its nested causes have a code and only string fields."""
-    while type(reason) is dict and "code" in reason:
-        if any(type(value) is not str for name, value in reason.items() if name != "cause"):
-            return False
-        if "cause" not in reason:
-            return True
-        reason = reason["cause"]
-    return False
-
-
-def collect_reason_codes(reason: ReasonFields) -> set[str]:
-    """Return the codes of a reason and of all its nested causes."""
-    return {cause["code"] for cause in walk_causes(reason)}
 
 
 def find_remedy(

@@ -14,16 +14,16 @@ from typing import Annotated, Any, NamedTuple
 
 from agent.util.json_codec import from_json, values_by_key
 from deploy import CommandError
-from deploy.status.fetch import (
+from deploy.status.history.long_outages import RecordedOutage, merge_outages
+from deploy.status.history.uncoded_entries import infer_reason_codes
+from deploy.status.reading.fetch import (
     MAX_PLAUSIBLE_NUMBER,
     PARSE_ERRORS,
     ClusterEndpoints,
     fetch_from_all_nodes,
     parse_json_object,
 )
-from deploy.status.hints import ReasonFields, collect_reason_codes, is_valid_reason
-from deploy.status.outage_history import RecordedOutage, merge_outages
-from deploy.status.uncoded_history import infer_reason_codes
+from deploy.status.reading.reason_codes import ReasonFields, collect_reason_codes, is_valid_reason
 
 SAME_TERM_TOLERANCE_SECONDS = 30.0
 """Observations without a term number belong to the same term if they began this close together."""

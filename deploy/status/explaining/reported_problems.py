@@ -10,20 +10,19 @@ from agent.installer.description import CHECK_UNIT
 from agent.service.failures import WORKER_ADVICE, describe_crashes
 from agent.service.systemd import DISK_UNIT
 from agent.util.node_warning import NodeWarning
-from deploy.status.hints import (
+from deploy.status.explaining.hints import (
     READ_LOGS,
     RUN_CHECK,
     WATCH,
-    ReasonFields,
     capitalize,
-    collect_reason_codes,
     escape_backticks,
     find_remedy,
     format_age,
     format_name_list,
 )
-from deploy.status.node_view import NodeView
-from deploy.status.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem
+from deploy.status.explaining.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem
+from deploy.status.reading.node_view import NodeView
+from deploy.status.reading.reason_codes import ReasonFields, collect_reason_codes
 
 REJECTED_RELEASE_REMEDY = (
     "if release.json is damaged or not yours, delete it from the release web site. Then upload the"

@@ -19,9 +19,9 @@ from agent.protocol.marker import (
 )
 from agent.util.json_codec import from_json, json_fields
 from deploy import CommandError
-from deploy.status.cluster_view import fetch_cluster_view
-from deploy.status.fetch import PARSE_ERRORS, ClusterEndpoints, fetch_url
-from deploy.status.hints import format_name_list
+from deploy.status.explaining.hints import format_name_list
+from deploy.status.judging.cluster_view import fetch_cluster_view
+from deploy.status.reading.fetch import PARSE_ERRORS, ClusterEndpoints, fetch_url
 
 HEARTBEAT_RESERVE_BYTES = 300  # A heartbeat grows a little while its node reports a fault.
 

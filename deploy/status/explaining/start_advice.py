@@ -11,8 +11,8 @@ from agent.config.service_stop import ServiceStop
 from agent.protocol.rollout_reason import CANARY_PROBLEM_MESSAGES, CanaryProblem
 from agent.service.systemd import DISK_UNIT
 from agent.util.node_warning import PUBLISH_COMMAND
-from deploy.status.hints import escape_backticks
-from deploy.status.node_view import NodeView
+from deploy.status.explaining.hints import escape_backticks
+from deploy.status.reading.node_view import NodeView
 
 CORRECTION_SECTION = "docs/stop.md#publish-a-correction"
 NO_SHARED_DISK = "the data cannot move to another node without a shared disk"

@@ -6,11 +6,11 @@ from collections.abc import Iterator, Sequence
 
 from agent.util.node_warning import PUBLISH_COMMAND
 from deploy.cluster.ports import HTTP_PORT
-from deploy.status.fetch import CLOCK_SKEW_WARNING_SECONDS, ClusterEndpoints
-from deploy.status.hints import READ_LOGS, WATCH, capitalize, format_name_list
-from deploy.status.latency import describe_high_latency
-from deploy.status.node_view import PEER_RESPONDS, NodeView
-from deploy.status.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem
+from deploy.status.explaining.hints import READ_LOGS, WATCH, capitalize, format_name_list
+from deploy.status.explaining.latency import describe_high_latency
+from deploy.status.explaining.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem
+from deploy.status.reading.fetch import CLOCK_SKEW_WARNING_SECONDS, ClusterEndpoints
+from deploy.status.reading.node_view import PEER_RESPONDS, NodeView
 
 SYSTEM_DISK_CODES = {"system_disk_full", "system_disk_nearly_full"}
 INSTALLATION_NOTE = "a new node takes about three minutes to install"

@@ -4,8 +4,9 @@ import math
 from collections.abc import Sequence
 
 from agent.service.systemd import omit_service_check
-from deploy.status.hints import MAKE_ACTIVE, collect_reason_codes
-from deploy.status.node_view import NodeView
+from deploy.status.explaining.hints import MAKE_ACTIVE
+from deploy.status.reading.node_view import NodeView
+from deploy.status.reading.reason_codes import collect_reason_codes
 
 ORDINARY_START_SECONDS = 30
 

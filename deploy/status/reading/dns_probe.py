@@ -9,8 +9,13 @@ from threading import Thread
 from urllib.parse import urlsplit
 
 from deploy.cluster.ports import HTTP_PORT
-from deploy.status.fetch import FETCH_TIMEOUT_SECONDS, ClusterEndpoints, FetchResult, fetch_url
-from deploy.status.port_probe import PortProbe
+from deploy.status.reading.fetch import (
+    FETCH_TIMEOUT_SECONDS,
+    ClusterEndpoints,
+    FetchResult,
+    fetch_url,
+)
+from deploy.status.reading.port_probe import PortProbe
 
 
 def resolve_hostname(name: str, timeout_seconds: float) -> list[str]:

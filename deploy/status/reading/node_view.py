@@ -15,8 +15,8 @@ from agent.util.json_codec import OMIT_IF_DEFAULT, from_json, json_fields, keys_
 from agent.util.node_warning import NodeWarning
 from deploy.cluster.plan import Node
 from deploy.cluster.settings import Settings
-from deploy.status.fetch import PARSE_ERRORS, FetchResult, parse_json_object
-from deploy.status.hints import (
+from deploy.status.reading.fetch import PARSE_ERRORS, FetchResult, parse_json_object
+from deploy.status.reading.reason_codes import (
     LONG_TERM_PASSIVE_CODES,
     ReasonFields,
     collect_reason_codes,

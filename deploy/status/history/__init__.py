@@ -1,0 +1,1 @@
+"""Merge the nodes' event logs into the history of the cluster."""

@@ -1,0 +1,1 @@
+"""Combine the status of all nodes into verdicts on which the commands act."""
