@@ -22,7 +22,13 @@ from deploy.status.explaining.diagnosis import find_problems
 from deploy.status.judging.cluster_view import Verdict, fetch_cluster_view
 from deploy.status.reading.fetch import load_cluster_endpoints
 from tests.lab.support.applications import Client, choose_example_suite, mariadb
-from tests.lab.support.cluster import repeat_in_background, run_and_check
+from tests.lab.support.cluster import (
+    compute_build_id,
+    publish_agent,
+    repeat_in_background,
+    run_and_check,
+    run_cli,
+)
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.operators import read_node_keys, write_killing_ssh_keygen
 from tests.lab.support.os_updates import (
@@ -33,7 +39,10 @@ from tests.lab.support.os_updates import (
 )
 from tests.lab.support.service_lab import ROLLOUT_SECONDS, ServiceLab
 from tests.lab.support.upgrades import (
+    UNIT_WITHOUT_AGENT,
+    build_modified_agent,
     copy_checkout_with_short_trial,
+    count_rollbacks,
     extract_release_with_lab,
     publish_from,
     repeat_slow_self_checks,
@@ -149,6 +158,40 @@ def change_agent(journey, checkout, *, with_service=False):
         return is_proven and builds.isdisjoint([None, *old_builds])
 
     journey.wait_for("the published agent on all nodes", is_changed)
+
+
+def fail_trial_of_new_agent(journey):
+    """Publish an agent that writes all its state and then crashes, and let its first node serve."""
+    crash = "\ndef record_good_trial_run(*_):\n    os._exit(1)\n\n\ndef unused("
+    fail_trial(journey, build_modified_agent("\ndef record_good_trial_run(", crash), attempts=3)
+    released = compute_build_id(run_cli("agent", checkout=journey.released).encode())
+    lab = journey.lab
+    journey.wait_for("the old agent", lambda: lab.find_nodes_running(released) == set(lab.nodes))
+    serve_on(journey, "node3")
+
+
+def fail_trial_of_new_files(journey):
+    """Publish an agent whose units fail, so that a node restores the released version's files."""
+    fail_trial(journey, build_modified_agent(*UNIT_WITHOUT_AGENT), attempts=1)
+
+
+def fail_trial(journey, agent, attempts):
+    def has_failed():
+        repeat_slow_self_checks(journey.lab)
+        return any(
+            count_rollbacks(journey.lab, name, agent) >= attempts for name in journey.lab.nodes
+        )
+
+    publish_agent(agent)
+    journey.wait_for("the rollback", has_failed)
+
+
+def serve_on(journey, name):
+    """Assert that a node serves all confirmed writes, and then return to the preferred node."""
+    journey.lab.repeat_if_lease_expires(partial(journey.run, "switchover", "--to", name))
+    journey.assert_no_write_is_lost()
+    journey.run("switchover", "off")
+    journey.wait_for("node1 active", journey.lab.try_fail_back)
 
 
 def crash_active_node(journey):
@@ -283,11 +326,16 @@ def test_mariadb_loses_no_write_when_it_goes_back_to_released_version(tmp_path, 
 @pytest.mark.long
 @skip_without_commit(PREVIOUS_RELEASE)
 @with_no_lab
-def test_mariadb_loses_no_write_when_one_publish_changes_agent_and_installer(tmp_path, monkeypatch):
+def test_mariadb_loses_no_write_through_failed_trials_upgrade_and_return(tmp_path, monkeypatch):
+    """In each direction, one `publish` changes both the agent and the installer."""
     steps = (
         start_released_version,
+        fail_trial_of_new_agent,
+        fail_trial_of_new_files,
         upgrade_agent_and_installer,
+        crash_active_node,
         downgrade_agent_and_installer,
+        crash_active_node,
         check_status,
     )
     run_journey(steps, tmp_path, monkeypatch)

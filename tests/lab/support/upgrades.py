@@ -17,6 +17,7 @@ from deploy.release.edit import build_agent
 from tests.agent.support.agent_source import replace_once
 from tests.lab.support.cluster import (
     CHECKOUT,
+    compute_build_id,
     list_test_suites,
     run_cli,
 )
@@ -34,6 +35,8 @@ NEWEST = list_test_suites()[-1]
 
 UPGRADE_TIMEOUT_SECONDS = 300
 """Enough time, even on a busy host, for all nodes to upgrade or for one to roll back."""
+UNIT_WITHOUT_AGENT = ("-B /etc/bootstrap/loader.py\n", "-B /etc/bootstrap/nothing.py\n")
+"""With this replacement, an agent installs a loader.service that starts nothing."""
 
 
 def has_commit(commit):
@@ -52,13 +55,11 @@ def with_old_nodes(*origins):
     for _, commit in origins:
         if not has_commit(commit):
             return skip_without_commit(commit)
-    # Only the first lab runs by default, since tests/agent covers the other releases too.
     specs = [
         make_lab_spec(6, demo=True, suite=suite, commit=commit, port=80)
         for suite, commit in origins
     ]
-    labs = [specs[0], *(pytest.param(spec, marks=pytest.mark.long) for spec in specs[1:])]
-    return pytest.mark.parametrize("machine", labs, indirect=True, ids=map("-".join, origins))
+    return pytest.mark.parametrize("machine", specs, indirect=True, ids=map("-".join, origins))
 
 
 def extract_release_with_lab(commit, directory):
@@ -109,6 +110,17 @@ def publish_from(checkout):
             return
         RELEASE_FILE.touch()  # See `repeat_slow_self_checks`.
     pytest.fail(f"the nodes did not apply the release from {checkout}")
+
+
+def build_modified_agent(original, replacement):
+    """Return this checkout's agent with one piece of text replaced."""
+    return replace_once(AGENT.decode(), original, replacement).encode()
+
+
+def count_rollbacks(cluster, name, content):
+    """Return how often the given agent has failed its trial on the node."""
+    refused = cluster.get_root(name) / "etc/bootstrap/files.refused"
+    return refused.read_text().count(compute_build_id(content)) if refused.exists() else 0
 
 
 def repeat_slow_self_checks(cluster):
