@@ -148,9 +148,6 @@ KNOWN_ROLES = {
             fresh_seconds=48,
         )
     },
-    "older agent": {
-        "status.json": make_status_page("node1", "active", age_seconds=31, period_seconds=30)
-    },
     "just booted": {
         "status.json": make_status_page("node1", "passive", holding_seconds=100),
         "probe.html": Page("not found", 404),
@@ -209,10 +206,6 @@ def test_index_page_shows_role_reason_and_peers(rendered):
         ["node3", "no: no connection", "no", "-"],
     ]
     assert shows_details(page)
-
-    page = pages["older agent"]  # This agent has one cycle per period.
-    assert find_text(page, "role") == "● Active"
-    assert re.fullmatch(r"Updated 3\d s ago \(normally every 30 s\)", find_text(page, "age"))
 
     page = pages["just booted"]
     assert find_text(page, "role") == "○ Passive"
@@ -305,11 +298,6 @@ UNKNOWN_ROLES = {
             )
         },
         "The agent has not updated the status for more than 4.8 s."
-        " The last reported role was active: because node1",
-    ),
-    "stale status of an older agent": (
-        {"status.json": make_status_page("node1", "active", age_seconds=17, period_seconds=10)},
-        "The agent has not updated the status for more than 14.5 s."
         " The last reported role was active: because node1",
     ),
     "invalid fresh_seconds": (

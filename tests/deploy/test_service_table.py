@@ -20,7 +20,7 @@ from deploy.release.application import build_application_files
 from tests.deploy import test_application
 from tests.deploy.support import fake_cluster
 from tests.deploy.support.user_data import make_user_data
-from tests.deploy.test_secrets import publish_and_expect_error, report_agent_version
+from tests.deploy.test_secrets import publish_and_expect_error
 from tests.support.messages import assert_names
 
 cluster = fake_cluster.cluster
@@ -239,12 +239,9 @@ def test_setup_files_accompany_the_service(config, setup, script):
 
 
 @pytest.mark.slow
-def test_publish_refuses_old_agents_and_installed_option(app):
+def test_publish_refuses_the_installed_option(app):
     (app.folder / "cluster.toml").write_text('\n[service]\nunits = "shop"')
     assert "--installed" in publish_and_expect_error(app, "--installed")
-    report_agent_version(app, "0.8.0")
-    assert "cluster.toml, line 2: " in publish_and_expect_error(app)
-    report_agent_version(app, "0.9.0")
     app.publish()
     assert f"{app.application.version}/{INSTALLER_NAME}" in app.decrypt_published_files()
 

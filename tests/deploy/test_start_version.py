@@ -73,7 +73,7 @@ def test_start_moves_nothing_if_a_colleague_has_published_meanwhile(corrected):
 def config(cluster, tmp_path):
     """Return the settings file of a new version, for a stopped cluster whose nodes have `OLD`."""
     renew_stop(cluster)
-    cluster.extra_status = lambda _: {"application": OLD, "version": "0.15.0"}
+    cluster.extra_status = lambda _: {"application": OLD}
     (tmp_path / "setup.sh").write_text("#!/bin/sh\n")
     (tmp_path / "cluster.toml").write_text('setup = ["setup.sh"]\n')
     return str(tmp_path / "cluster.toml")
@@ -87,7 +87,7 @@ def renew_stop(cluster):
 def let_nodes_have_the_published_version(cluster):
     def build_status(_name):
         application = cluster.read_release().application
-        return {"application": application.version if application else OLD, "version": "0.15.0"}
+        return {"application": application.version if application else OLD}
 
     cluster.extra_status = build_status
 
@@ -134,8 +134,8 @@ def test_only_a_new_version_fails_a_publish_that_reaches_no_node(cluster, config
 # ---- The choice of a node
 
 
-def report(name, application=OLD, *, installed_hash="", is_old=False, directories=("/data",)):
-    stop = None if is_old else ServiceStop("node1")
+def report(name, application=OLD, *, installed_hash="", has_record=True, directories=("/data",)):
+    stop = ServiceStop("node1") if has_record else None
     view, hold = make_report(name, has_role=name == "node1", application=application, stop=stop)
     return NodeReport(view, hold._replace(directories=directories, installed_hash=installed_hash))
 
@@ -154,7 +154,7 @@ def choose(release, *reports):
         pytest.param([report("node1", "", installed_hash="bbbbbbbb")], "node1", id="untried"),
         pytest.param([report("node1"), report("node2"), report("node3", "")], "node3", id="failed"),
         pytest.param(
-            [report("node1", is_old=True), report("node2"), report("node3", NEW)],
+            [report("node1", has_record=False), report("node2"), report("node3", NEW)],
             "node3",
             id="has served",
         ),
@@ -171,9 +171,9 @@ def test_start_chooses_the_node_that_costs_least(corrected, reports, chosen):
         ([report("node1"), report("node3", NEW)], "no node"),
         ([report("node1", directories=()), report("node2", NEW)], "shared disk"),
         ([report("node1", "", installed_hash=OLD, directories=()), report("node2", NEW)], "disk"),
-        ([report("node1", is_old=True), report("node2")], "too old"),
+        ([report("node1", has_record=False), report("node2")], "records the stop"),
     ],
-    ids=["down", "witness", "no disk", "no disk, untried", "0.15.0"],
+    ids=["down", "witness", "no disk", "no disk, untried", "no record"],
 )
 def test_start_that_cannot_move_the_data_names_the_version_that_can_run(
     corrected, reports, obstacle

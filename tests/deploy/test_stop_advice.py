@@ -40,13 +40,13 @@ LAST_START_FAILED = NodeWarning(
 class Phases:
     """Sets the nodes' status as it is in each phase of a stop, with node1 as the data's node."""
 
-    def __init__(self, cluster, *, is_old):
+    def __init__(self, cluster, *, lacks_record):
         self.cluster = cluster
-        self.is_old = is_old
+        self.lacks_record = lacks_record
 
     def list_fields(self, *, is_held, record=RECORD):
         fields = {"units": UNITS, "held_by_stop": is_held}
-        return fields if self.is_old else fields | {"stop": record}
+        return fields if self.lacks_record else fields | {"stop": record}
 
     def hold_standby(self, name, record=RECORD):
         fields = stay_passive("an operator drained the node", code="drained")
@@ -54,7 +54,7 @@ class Phases:
         self.cluster.set_status(name, "passive", drained=True, stopped_units=UNITS, **fields)
 
     def held(self, stopped_units=UNITS, **fields):
-        warning = describe_manual_stop(stopped_units) if self.is_old else HOLD_WARNING
+        warning = describe_manual_stop(stopped_units) if self.lacks_record else HOLD_WARNING
         fields |= self.list_fields(is_held=True) | {"warnings": [to_json(warning)]}
         stop_service(self.cluster, UNITS[0], stopped_units=stopped_units, **fields)
         self.hold_standby("node2")
@@ -107,9 +107,9 @@ class Phases:
         self.hold_standby("node3", record)
 
 
-@pytest.fixture(params=[False, True], ids=["current", "0.15.0"])
+@pytest.fixture(params=[False, True], ids=["recorded", "no record"])
 def phases(cluster, request):
-    return Phases(cluster, is_old=request.param)
+    return Phases(cluster, lacks_record=request.param)
 
 
 @pytest.mark.parametrize(
@@ -162,7 +162,7 @@ def test_own_drain_is_advised_on_again_after_the_stop(cluster, phases):
 
 
 def test_status_names_a_correction_that_was_published_after_a_failed_start(cluster):
-    phases = Phases(cluster, is_old=False)
+    phases = Phases(cluster, lacks_record=False)
     phases.held()
     fields = phases.list_fields(is_held=False, record=RECORD | {"version": "3-good"})
     cluster.set_status("node1", "passive", **fail_units("db.service"), **fields)
@@ -180,7 +180,7 @@ def test_status_names_a_correction_that_was_published_after_a_failed_start(clust
 )
 def test_check_fails_until_the_stop_is_undone(cluster, phases, phase, commands, monkeypatch):
     def check_node(_access, name):
-        if name == "node1" and phase == "held" and phases.is_old:
+        if name == "node1" and phase == "held" and phases.lacks_record:
             return False, [CheckFinding(str(describe_manual_stop(UNITS)), is_problem=True)]
         return True, []
 

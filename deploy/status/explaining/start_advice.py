@@ -63,7 +63,7 @@ def find_canary_obstacle(holder: NodeView, canaries: Sequence[NodeView], version
         return "no node that `stop` has drained can be reached to install it"
     needs_installation = all(node.application != version for node in canaries)
     if needs_installation and holder.stop is None:
-        return f"the agent on {holder.node} is too old to roll it out during a stop"
+        return f"{holder.node} does not have the release that records the stop"
     return ""
 
 
