@@ -19,7 +19,8 @@
 #     keeper         The term and the process ID of the keeper. It tells the agent that the keeper is waiting.
 #     starts         Exists while units may start. It holds the stop timeout in seconds, then the names of the units.
 #     stops          The file `starts`, renamed. It exists until the units have stopped.
-#     groups         The cgroups of the units, one per line.
+#     kills          The names of the units to kill. It is written before `starts` (agent/service/kill_list.py).
+#     groups         The cgroups in which the units ran at the agent's last query, one per line.
 #     leaving        Exists during a shutdown (handover.service).
 #     frozen         The term whose probe could not be removed because the file system was frozen.
 #     killed         The units that failed while they were being stopped. See generator.sh.
@@ -59,11 +60,44 @@ read_clock() {
     now_cs=${uptime%.*}${uptime#*.}
 }
 
-read_cgroups() {
-    cgroups=active.slice
+# Keep the names that were read before, if somebody has removed the file.
+read_kill_list() {
+    read -r names_to_kill < kills
+}
+
+read_recorded_cgroups() {
+    recorded_cgroups=active.slice
     while read -r cgroup; do
-        cgroups="$cgroups $cgroup"
+        recorded_cgroups="$recorded_cgroups $cgroup"
     done < groups
+}
+
+# Usage: add_cgroups_in_slice DIRECTORY
+# Add the cgroup of each listed unit that is in this slice or in one below it.
+add_cgroups_in_slice() {
+    set +f
+    set -- "$1"/*.*/
+    set -f
+    for directory; do
+        directory=${directory%/}
+        name=${directory##*/}
+        name=${name#_} # systemd puts this before a name that could be one of the kernel's files, such as io.service.
+        case $name in
+            *.slice) add_cgroups_in_slice "$directory" ;;
+            *)
+                case " ${names_to_kill-} " in
+                    *" $name "* | *" ${name%%@*}@.${name##*.} "*) cgroups="$cgroups ${directory#/sys/fs/cgroup/}" ;;
+                esac
+                ;;
+        esac
+    done
+}
+
+# Set cgroups to those of the service. Search before each kill, because systemd may have started a unit meanwhile.
+find_cgroups() {
+    cgroups=$recorded_cgroups
+    read_kill_list
+    add_cgroups_in_slice /sys/fs/cgroup
 }
 
 kill_cgroups() {
@@ -74,12 +108,13 @@ kill_cgroups() {
 
 # End the lease and kill the service, without starting a process.
 fence_immediately() {
-    if [ -z "${cgroups-}" ]; then
-        read_cgroups
+    if [ -z "${recorded_cgroups-}" ]; then
+        read_recorded_cgroups
     fi
     if read -r lease_term _ < lease && [ "$lease_term" = "$own_term" ]; then
         echo 0 > lease_until
     fi
+    find_cgroups
     kill_cgroups
     wait
 }
@@ -104,6 +139,7 @@ wait_for_lease_expiry() {
             echo "$own_term $$" > keeper
         fi
         keeper_announced=yes
+        read_kill_list
         sleep "${remaining_cs}e-2" || break
     done
 }
@@ -136,9 +172,11 @@ kill_and_record_cgroups() {
     if [ "$kill_at_cs" = "$stop_deadline_cs" ]; then
         limit=stop_seconds
     fi
+    find_cgroups
     for cgroup in $cgroups; do
         if read -r _ is_populated < "/sys/fs/cgroup/$cgroup/cgroup.events" && [ "$is_populated" = 1 ]; then
-            populated_names="$populated_names ${cgroup##*/}"
+            name=${cgroup##*/}
+            populated_names="$populated_names ${name#_}"
         fi
     done
     kill_cgroups
@@ -246,7 +284,7 @@ if [ -e starts ]; then
 fi
 mv -f starts stops
 read -r stop_seconds _ < stops || stop_seconds=10 # The first line belongs to the latest term.
-read_cgroups # This must come first, because systemd forgets the cgroup of a unit that has stopped.
+read_recorded_cgroups # This must come first, because systemd forgets the cgroup of a unit that has stopped.
 read_clock
 stop_deadline_cs=$((now_cs + stop_seconds * 100 - kill_delay_cs))
 
@@ -309,16 +347,25 @@ if [ -n "$running_apaches" ]; then
 fi
 
 # If systemd was hung, it has to receive the stop request before it restarts any of the killed units.
-for _ in 1 2 3 4; do
+attempts_left=4
+while [ "$attempts_left" -gt 0 ]; do
     if [ ! -e stops ]; then
         # Another run has finished the stop, and a new term may have begun.
         kill "$killer_pid"
         exit_without_fencing
     fi
+    find_cgroups
     kill_cgroups
     still_running=$(list_units active,activating,reloading,deactivating $units) || still_running=unknown
     if [ -z "$still_running" ]; then
         break
+    fi
+    # When a hang ends, systemd goes on with each start that had passed the start guard, such as from ExecStartPre= to
+    # ExecStart=. So the keeper, which has no time limit, stays to kill these processes however long the hang lasts.
+    if [ "$still_running" = unknown ] && [ -n "$own_term" ]; then
+        sleep 0.1
+    else
+        attempts_left=$((attempts_left - 1))
     fi
     timeout 1 systemctl stop active.slice $units
 done
@@ -338,6 +385,6 @@ if [ -n "$still_running" ]; then
     exit 0 # The EXIT trap kills once more, and `stops` tells the agent that the stop has not finished.
 fi
 if [ -e stops ]; then
-    rm -f lease stops
+    rm -f kills lease stops
 fi
 exit_without_fencing

@@ -68,11 +68,16 @@ def resolve_unit_alias(paths: Paths, name: str) -> str:
     return name
 
 
-def scan_units_part_of(paths: Paths, owners: Iterable[str]) -> Iterator[tuple[str, Path]]:
-    """Yield the unit name and path of each installed file that sets `PartOf=` to an owner."""
+def scan_units_part_of(
+    paths: Paths, owners: Iterable[str], pattern: str = "*.*"
+) -> Iterator[tuple[str, Path]]:
+    """Yield the unit name and path of each installed file that sets `PartOf=` to an owner.
+
+    Only the files and drop-ins of the units whose names match the pattern are read.
+    """
     owner_names = set(owners)
     for directory in list_installation_directories(paths):
-        for path in (*directory.glob("*.*"), *directory.glob("*.d/*.conf")):
+        for path in (*directory.glob(pattern), *directory.glob(f"{pattern}.d/*.conf")):
             values = re.findall(r"^\s*PartOf\s*=(.*)", read_optional_text(path) or "", re.MULTILINE)
             if owner_names.intersection(" ".join(values).split()):
                 name = path.relative_to(directory).parts[0].removesuffix(".d")

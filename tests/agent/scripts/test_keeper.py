@@ -16,6 +16,8 @@ from typing import NamedTuple
 import pytest
 
 from agent.update.render_files import GENERATOR_PATH, render_node_files
+from tests.agent.support.agent_source import replace_once
+from tests.agent.support.fake_systemd import write_program
 
 pytestmark = pytest.mark.slow
 
@@ -50,7 +52,9 @@ ExecStop=/bin/sh -c 'mkdir {root}/stopped && sleep 9; rmdir {root}/address'
 # Query the service as the agent does in each cycle, and retry while systemd is busy.
 QUERY_SERVICE = """import sys
 from pathlib import Path
+from types import SimpleNamespace
 from agent.util.paths import Paths
+from agent.service.controller import ServiceController
 from agent.service.query import refresh_service_status
 from agent.service.records import known_units
 paths = Paths()
@@ -58,6 +62,10 @@ paths.agent_unit = Path(sys.argv[1], "units/loader.service")
 while (found := refresh_service_status(paths, known_units(paths))).state == "unknown":
     pass
 print(found)
+if "promote" in sys.argv:
+    controller = ServiceController(paths, known_units(paths), SimpleNamespace(stop_seconds=2), None)
+    controller.status = found
+    controller.open_start_guard(7)
 """
 # Freeze the file system, as a VM backup does.
 FREEZE = """truncate -s 4M $1/disk; mkfs.ext4 -q $1/disk; mount -o loop $1/disk $1/html
@@ -79,11 +87,11 @@ sh $1/generator.sh $1/units
 manager=$!
 echo $$ > /sys/fs/cgroup/test/cgroup.procs
 until [ -S /run/manager/systemd/private ]; do sleep 0.05; done
-echo '2 {joined}' > /run/bootstrap/starts
+{open_guard}
 systemctl start active.target
 {first}
 until [ -e $1/runs ]; do sleep 0.05; done
-{python} $1/look.py $1 > $1/looked
+{query}
 read -r up _ < /proc/uptime
 now=${{up%.*}}${{up#*.}}
 echo "7 $((now + 50)) $((now + 190))" > /run/bootstrap/lease # ends before the stop timeout
@@ -125,6 +133,7 @@ class Case(NamedTuple):
     failed: str = ""  # A unit that has failed before the stop and may stay failed.
     later: str = ""  # Runs in the node's next active term.
     has_link: bool = True  # If false, only the agent's record lists the unit, as with Quadlet.
+    is_queried: bool = True  # If false, systemd answers no query after the promotion.
     overran: str = ""  # A line that stop.sh must write about a killed unit.
 
 
@@ -143,6 +152,8 @@ SHUT_DOWN = """sed -i 's/^2/10/' /run/bootstrap/starts
 echo "7 $((now + 50)) $((now + 2000))" > /run/bootstrap/lease
 touch /run/bootstrap/leaving
 systemctl start --no-block --job-mode=replace-irreversibly shutdown.target"""
+OWN_SLICE = "[Service]\nSlice=shop-jobs.slice\n"
+HANG = "kill -STOP $manager; (sleep 4; kill -CONT $manager) &"
 WRITER = {"writer.service": PART + "[Service]\n" + LOOP}
 CASES = {
     "ignores SIGTERM": Case(WRITER, overran="writer.service lease"),
@@ -173,7 +184,37 @@ CASES = {
     ),
     "systemd is frozen": Case(
         {"writer.service": PART + RESTARTS},
-        meanwhile="kill -STOP $manager; (sleep 4; kill -CONT $manager) &",
+        meanwhile=HANG,
+    ),
+    "systemd hangs after starting a unit in its own slice": Case(
+        {"io.service": PART + RESTARTS, "io.service.d/slice.conf": OWN_SLICE},
+        meanwhile=HANG,
+        is_queried=False,
+        overran="io.service lease",
+    ),
+    "systemd hangs after starting a dependency in its own slice": Case(
+        {
+            "web.service": PART + "Wants=my\\x2dqueue@1.service\n[Service]\nExecStart=sleep 1000\n",
+            r"my\x2dqueue@.service": "[Service]\n" + LOOP,
+        },
+        meanwhile=HANG,
+        is_queried=False,
+    ),
+    "systemd hangs after starting instances of a socket in their own slice": Case(
+        {
+            "job.socket": PART + "[Socket]\nAccept=yes\nListenStream={root}/socket\n",
+            "job@.service": "[Service]\n" + LOOP,
+            "job@.service.d/slice.conf": OWN_SLICE,
+        },
+        first="{python} {root}/clients.py {root} &",
+        meanwhile=HANG,
+        is_queried=False,
+    ),
+    "unit of the same template outside the service": Case(
+        {"writer@1.service": PART + "[Service]\n" + LOOP, "writer@.service": AWAITS_SERVICE},
+        first="systemctl start writer@2.service",
+        is_queried=False,
+        later="systemctl is-active writer@2.service",
     ),
     "another unit has failed": Case(
         WRITER | {r"my\x2ddisk.service": "[Service]\nExecStart=/bin/false\n"},
@@ -230,13 +271,8 @@ CASES = {
 }
 
 
-@pytest.mark.skipif(
-    find_test_cgroup() is None, reason="needs root, control groups (v2) and systemd"
-)
-@pytest.mark.parametrize("case", CASES.values(), ids=CASES.keys())
-def test_lease_expiry_fences_the_node(tmp_path, case):
-    if case.meanwhile == FREEZE and not Path("/dev/loop-control").exists():
-        pytest.skip("needs loop devices")
+def write_case(tmp_path, case):
+    """Write the units of a case, and the scripts that run it."""
     joined = next(iter(case.units))
     places = {
         "root": str(tmp_path),
@@ -248,13 +284,19 @@ def test_lease_expiry_fences_the_node(tmp_path, case):
     files |= {f"units/{name}": text.format(**places) for name, text in case.units.items()}
     files |= {"clients.py": CLIENTS, "look.py": QUERY_SERVICE, "html/probe.html": ""}
     files["bin/systemctl"] = '#!/bin/sh\nexec /usr/bin/systemctl --user "$@"\n'
-    assert STOP.count("groups=active.slice") == 1
     # A user manager nests its slices.
-    script = STOP.replace("groups=active", "groups=manager/active")
+    script = replace_once(STOP, "groups=active", "groups=manager/active")
+    script = replace_once(script, "slice /sys/fs/cgroup", "slice /sys/fs/cgroup/manager")
     for name, text in (("generator.sh", GENERATOR), ("keeper.sh", script)):
         ours = text.replace("/etc/systemd/system", f"{tmp_path}/units")
         files[name] = ours.replace("/etc/bootstrap", str(tmp_path))
     meanwhile, first = (text.format(**places) for text in (case.meanwhile, case.first))
+    query = f"{places['python']} $1/look.py $1"
+    if case.is_queried:
+        places["open_guard"] = f"echo '2 {joined}' > /run/bootstrap/starts"
+        places["query"] = f"{query} > $1/looked"
+    else:
+        places |= {"open_guard": f"{query} promote", "query": ""}
     files["boot.sh"] = BOOT.format(
         **places | {"first": first, "meanwhile": meanwhile, "later": case.later}
     )
@@ -268,6 +310,17 @@ def test_lease_expiry_fences_the_node(tmp_path, case):
     wants.mkdir()
     if case.has_link:
         (wants / joined).symlink_to(f"../{joined}")
+
+
+@pytest.mark.skipif(
+    find_test_cgroup() is None, reason="needs root, control groups (v2) and systemd"
+)
+@pytest.mark.parametrize("case", CASES.values(), ids=CASES.keys())
+def test_lease_expiry_fences_the_node(tmp_path, case):
+    if case.meanwhile == FREEZE and not Path("/dev/loop-control").exists():
+        pytest.skip("needs loop devices")
+    joined = next(iter(case.units))
+    write_case(tmp_path, case)
     top = find_test_cgroup()
     top.mkdir()
     # The stop has only half a second to spare, so undo the low priority that run.sh sets.
@@ -278,7 +331,7 @@ def test_lease_expiry_fences_the_node(tmp_path, case):
         words = ["sh", "-c", enter]
         result = subprocess.run(words, capture_output=True, check=False, start_new_session=True)
         assert result.returncode == 0, result.stderr
-        assert "'running'" in (tmp_path / "looked").read_text()
+        assert not case.is_queried or "'running'" in (tmp_path / "looked").read_text()
         last_run = (tmp_path / "runs").stat().st_mtime
         assert last_run - (tmp_path / "renewed").stat().st_mtime < FENCE_SECONDS + 0.5
         left = (tmp_path / "left").read_text().split()
@@ -386,6 +439,29 @@ def test_fencing_process_does_not_kill_service_of_newly_started_term(lease, unti
     assert not (lease.root / "active.slice/cgroup.kill").exists()
 
 
+def test_fencing_process_keeps_killing_until_systemd_answers(lease):
+    """When a hang ends, systemd goes on from the `ExecStartPre=` of a unit to its `ExecStart=`."""
+    lease.expire_in(0)
+    (lease.root / "starts").write_text("1 web.service\n")
+    (lease.root / "kills").write_text("web.service\n")
+    calls = lease.root / "calls"
+    calls.touch()
+    write_program(lease.root / "systemctl", f"echo $1 >> {calls}; test -e {lease.root}/answers")
+    keeper = lease.start_keeper()
+    while calls.read_text().count("stop") < 10:
+        assert keeper.poll() is None
+        time.sleep(0.05)
+    late_cgroup = lease.root / "web.slice/web.service"
+    late_cgroup.mkdir(parents=True)
+    while not (late_cgroup / "cgroup.kill").exists():
+        assert keeper.poll() is None
+        time.sleep(0.05)
+    (lease.root / "answers").touch()
+    assert keeper.wait() == 0
+    assert not (lease.root / "stops").exists()
+    assert not (lease.root / "kills").exists()
+
+
 @pytest.mark.parametrize("text", ["", "7", "7 soon later"])
 def test_malformed_lease_counts_as_expired(lease, text):
     (lease.root / "lease").write_text(text)
@@ -426,7 +502,9 @@ def test_fencing_process_kills_service_even_if_fork_fails():
         lease = Lease(Path(folder))
         lease.expire_in(60)
         (lease.root / "groups").write_text("user.slice/session-9.scope\n")
-        groups = [lease.root / name for name in ("active.slice", "user.slice/session-9.scope")]
+        (lease.root / "kills").write_text("web.service\n")
+        names = ("active.slice", "user.slice/session-9.scope", "web.slice/web.service")
+        groups = [lease.root / name for name in names]
         for group in (lease.root, *groups):
             group.mkdir(parents=True, exist_ok=True)
             group.chmod(0o777)
@@ -436,4 +514,4 @@ def test_fencing_process_kills_service_even_if_fork_fails():
         ended = subprocess.run([*as_nobody, *words], check=False)
         assert ended.returncode != 0  # systemd restarts a keeper that fails.
         assert (lease.root / "lease_until").read_text() == "0\n"
-        assert [(group / "cgroup.kill").read_text() for group in groups] == ["1\n", "1\n"]
+        assert [(group / "cgroup.kill").read_text() for group in groups] == ["1\n"] * 3

@@ -1,0 +1,49 @@
+"""Tell stop.sh the names of the units that it must kill, before any of them can start.
+
+systemd reports a unit's cgroup only while the unit runs, and may hang by then. But a cgroup has the
+name of its unit, so stop.sh can find it in any slice without systemd. A template in the list stands
+for all its instances.
+"""
+
+from collections.abc import Collection, Iterable
+
+from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT, STOP_UNIT
+from agent.service.unit_files import scan_units_part_of
+from agent.util.files import read_optional_text, write_atomic
+from agent.util.paths import Paths
+
+SPARED_UNITS = frozenset({STOP_UNIT, DISK_UNIT})
+"""These two must survive the kill: one performs the stop, and the other unmounts the disk."""
+
+
+def begin_kill_list(paths: Paths, unit_names: Collection[str]) -> None:
+    """Write the list for a new term, in which these units may start. Raises `OSError`."""
+    # The service may start instances of these templates at any time.
+    owners = {ACTIVE_TARGET, *unit_names} - SPARED_UNITS
+    templates = [name for name, _ in scan_units_part_of(paths, owners, pattern="*@.service")]
+    save_kill_list(paths, select_units_to_kill([*unit_names, *templates]))
+
+
+def extend_kill_list(paths: Paths, unit_names: Collection[str]) -> None:
+    """Add the units that have joined the service during the term. Raises `OSError`."""
+    listed = set((read_optional_text(paths.kill_list) or "").split())
+    wanted = select_units_to_kill(unit_names)
+    if not wanted <= listed:
+        save_kill_list(paths, listed | wanted)
+
+
+def select_units_to_kill(unit_names: Collection[str]) -> set[str]:
+    """Return the given units that may be killed, and the templates that their sockets start."""
+    names = set(unit_names) - SPARED_UNITS
+    for socket_name in (name for name in unit_names if name.endswith(".socket")):
+        stem = socket_name.removesuffix(".socket")
+        prefix, _, instance = stem.partition("@")
+        # web@a.socket may start only web@a.service, while web@b.service runs on every node.
+        if not instance or f"{stem}.service" not in unit_names:
+            names.add(f"{prefix}@.service")
+    return names
+
+
+def save_kill_list(paths: Paths, unit_names: Iterable[str]) -> None:
+    """Write the names on one line, which stop.sh reads without starting a process."""
+    write_atomic(paths.kill_list, " ".join(sorted(unit_names)) + "\n")

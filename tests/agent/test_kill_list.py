@@ -1,0 +1,67 @@
+"""stop.sh knows the name of every unit that can run, without a later answer of systemd."""
+
+import pytest
+
+from tests.agent.support import loader
+
+PART_OF_SERVICE = "[Unit]\nPartOf=active.target\n"
+
+
+def read_kill_list(world):
+    return set(world.paths.kill_list.read_text().split())
+
+
+def test_units_are_listed_before_systemd_is_asked_to_start_them(world):
+    world.join_unit("web.service")
+    world.systemd.properties["web.service"] = {"Wants": "queue.service"}
+    world.systemd.units["queue.service"] = "inactive"
+    lists = []
+
+    def record_list(call):
+        if call.startswith("systemctl start --no-block active.target"):
+            lists.append(read_kill_list(world))
+        return 0
+
+    world.systemd.delay_call = record_list
+    world.run()  # The node first gives the dependency a start guard.
+    world.run()
+    assert lists == [{"web.service", "queue.service"}]
+
+
+def test_unit_that_joins_during_the_term_is_listed_before_it_has_a_cgroup(world):
+    world.join_unit("web.service")
+    world.run()
+    world.join_unit("report.service")
+    loader.refresh_service_status(world.paths, ("web.service",))
+    assert read_kill_list(world) == {"web.service", "report.service"}
+
+
+def test_templates_are_listed_only_if_all_their_instances_stop_with_the_service(world):
+    directory = world.paths.agent_unit.parent
+    (directory / "job@.service").write_text(PART_OF_SERVICE)
+    (directory / "tunnel@.service").write_text("[Unit]\n")
+    (directory / "worker@.service.d").mkdir()
+    (directory / "worker@.service.d/part.conf").write_text("[Unit]\nPartOf=web.service\n")
+    loader.begin_kill_list(world.paths, ["web.service", "tunnel@shop.service"])
+    expected = {"web.service", "tunnel@shop.service", "job@.service", "worker@.service"}
+    assert read_kill_list(world) == expected
+
+
+@pytest.mark.parametrize(
+    ("units", "templates"),
+    [
+        (["echo.socket"], {"echo@.service"}),
+        (["echo@a.socket"], {"echo@.service"}),
+        (["web@a.socket", "web@a.service"], set()),
+    ],
+)
+def test_socket_that_may_start_an_instance_per_connection_adds_its_template(
+    world, units, templates
+):
+    loader.begin_kill_list(world.paths, units)
+    assert read_kill_list(world) == {*units, *templates}
+
+
+def test_unit_that_unmounts_the_disk_is_spared(world):
+    loader.begin_kill_list(world.paths, ["web.service", loader.DISK_UNIT])
+    assert read_kill_list(world) == {"web.service"}
