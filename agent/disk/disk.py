@@ -11,20 +11,17 @@ meanwhile.
 """
 
 import contextlib
-import ctypes
 import errno
 import os
-import select
-import signal
 import subprocess
 import sys
 import threading
 import time
-import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from fcntl import ioctl
 from pathlib import Path
 
+from agent.disk.child_process import call_in_child_process, run_in_child_process
 from agent.disk.device import (
     DISK_RUNTIME_DIR,
     DISK_TIMEOUT_SECONDS,
@@ -122,7 +119,6 @@ MAX_DIRTY_BYTES = 64 << 20  # A planned stop may leave this much for `umount` to
 MAX_FLUSH_WAIT_SECONDS = 300  # A planned stop waits at most this long for a flush.
 MOUNTED_DISK_TIMEOUT_SECONDS = 60  # A shorter hang costs less than a failover.
 BLKFLSBUF = 0x1261  # This ioctl drops a block device's cached data.
-PR_SET_PDEATHSIG = 1  # With this prctl option, a process gets a signal when its parent exits.
 FSCK_ERRORS_CORRECTED = 1  # This is an exit code of fsck.
 
 
@@ -202,31 +198,6 @@ def record_owners_forever() -> None:
         time.sleep(WATCH_INTERVAL_SECONDS)
 
 
-@contextlib.contextmanager
-def run_in_child_process(task: Callable[[], None]) -> Iterator[None]:
-    """Run a function in a child process, which is killed when the block or this process ends.
-
-    Nothing waits for the child, so it may hang. A thread would not do, because a process cannot
-    exit while one of its threads waits for a disk. Call this before starting any thread.
-    """
-    parent_pid = os.getpid()
-    child_pid = os.fork()
-    if child_pid == 0:
-        try:
-            # systemd kills only the unit's main process, and a child could keep the disk busy.
-            ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
-            if os.getppid() == parent_pid:  # The parent may have died before prctl().
-                task()
-        except Exception:  # noqa: BLE001 - os._exit() would hide the error.
-            traceback.print_exc()
-        finally:
-            os._exit(0)
-    try:
-        yield
-    finally:
-        os.kill(child_pid, signal.SIGKILL)
-
-
 def watch_disk() -> None:
     """Monitor the shared disk, and raise `DiskError` once it hangs or refuses this node's writes.
 
@@ -271,18 +242,14 @@ def record_takeover() -> None:
         return
 
     def check_reservation() -> None:
-        with contextlib.suppress(DiskError, OSError):
+        with contextlib.suppress(DiskError):
             device = wait_for_device()
             disk = wrap_device(device, os.open(device, os.O_RDONLY))
             if disk.read_reservation_key() > int(term):
                 DISK_TAKEN_FLAG_PATH.touch()
 
-    # The disk may hang. The pipe becomes readable when the child has exited.
-    reader, writer = os.pipe()
-    with contextlib.suppress(OSError), run_in_child_process(check_reservation):
-        os.close(writer)
-        select.select([reader], [], [], TAKEOVER_CHECK_SECONDS)
-    os.close(reader)
+    with contextlib.suppress(OSError):  # The disk may hang.
+        call_in_child_process(check_reservation, TAKEOVER_CHECK_SECONDS)
 
 
 def wrap_device(device: str, fd: int) -> NvmeDisk | ScsiDisk:

@@ -7,9 +7,12 @@ import ctypes
 import struct
 from fcntl import ioctl
 
+from agent.disk.child_process import call_in_child_process
+
 MAX_RESERVATION_ATTEMPTS = 10  # An attempt fails only if another node was faster.
 WRITE_EXCLUSIVE = 1  # With this reservation type, the holder alone writes, and every node may read.
-DISK_COMMAND_TIMEOUT_MS = 5000
+SCSI_COMMAND_TIMEOUT_MS = 5000
+NVME_REPORT_TIMEOUT_SECONDS = 10
 
 # These are from Linux's generic SCSI interface (scsi/sg.h).
 SG_IO = 0x2285
@@ -93,7 +96,7 @@ class ScsiDisk:
             ctypes.addressof(data),
             ctypes.addressof(command),
             ctypes.addressof(sense),
-            DISK_COMMAND_TIMEOUT_MS,
+            SCSI_COMMAND_TIMEOUT_MS,
         )
         for _ in range(MAX_RESERVATION_ATTEMPTS):
             result = bytearray(header)
@@ -176,7 +179,27 @@ class NvmeDisk:
 
     def read_reservation_key(self) -> int:
         """Return the key of the disk's current reservation, or 0 if it is not reserved."""
-        # Linux has no ioctl for this query, so send the NVMe command Reservation Report directly.
+        try:
+            status, report = call_in_child_process(self.request_report, NVME_REPORT_TIMEOUT_SECONDS)
+        except TimeoutError:
+            raise DiskError(
+                "The shared disk did not report its reservation within"
+                f" {NVME_REPORT_TIMEOUT_SECONDS} s"
+            ) from None
+        if status:
+            raise DiskError(f"Could not read the shared disk's reservation (NVMe status {status})")
+        # The report has a header with the number of registered nodes, and one entry for each node.
+        (registered_nodes,) = struct.unpack_from("<5xH", report)
+        for position in range(1, registered_nodes + 1):
+            entry_offset = position * NVME_REPORT_ENTRY_BYTES
+            reservation_status, key = struct.unpack_from("<2xB5xQ", report, entry_offset)
+            if reservation_status & NVME_HOLDS_RESERVATION:
+                return int(key)
+        return 0
+
+    def request_report(self) -> tuple[int, bytes]:
+        """Return the status and the data of a Reservation Report. This may block for minutes."""
+        # Linux has no ioctl for this query, so send the NVMe command directly.
         report = ctypes.create_string_buffer(NVME_REPORT_BYTES)
         namespace_id = ioctl(self.fd, NVME_IOCTL_ID)
         request = struct.pack(
@@ -187,19 +210,11 @@ class NvmeDisk:
             NVME_REPORT_BYTES,
             NVME_REPORT_BYTES // 4 - 1,  # NVMe counts 32-bit words, and 0 means one word.
             NVME_EXTENDED_REPORT,
-            DISK_COMMAND_TIMEOUT_MS,
+            # This selects the disk's own timeout, for which Azure asks 240 s. After a shorter one,
+            # Linux would reset the controller, and with it the VM's other disks.
+            0,
         )
-        status = ioctl(self.fd, NVME_IOCTL_IO_CMD, bytearray(request))
-        if status:
-            raise DiskError(f"Could not read the shared disk's reservation (NVMe status {status})")
-        # The report has a header with the number of registered nodes, and one entry for each node.
-        (registered_nodes,) = struct.unpack_from("<5xH", report.raw)
-        for position in range(1, registered_nodes + 1):
-            entry_offset = position * NVME_REPORT_ENTRY_BYTES
-            reservation_status, key = struct.unpack_from("<2xB5xQ", report.raw, entry_offset)
-            if reservation_status & NVME_HOLDS_RESERVATION:
-                return int(key)
-        return 0
+        return ioctl(self.fd, NVME_IOCTL_IO_CMD, bytearray(request)), report.raw
 
     def change_reservation(self, call: int, *keys: int, option: int) -> bool:
         """Send a persistent reservation ioctl (register, reserve or preempt). Return its success.

@@ -7,6 +7,7 @@ tests/lab/test_nvme_disk.py has a real driver.
 import ctypes
 import errno
 import struct
+import time
 
 import pytest
 
@@ -40,6 +41,7 @@ class FakeNvmeDriver:
         self.holder = None
         self.aborted_nodes = []
         self.failure_by_request = {}
+        self.report_seconds = 0
 
     def ioctl(self, node, request, argument=0):
         status = self.failure_by_request.get(request) or self.execute(node, request, argument)
@@ -66,7 +68,8 @@ class FakeNvmeDriver:
         opcode, namespace_id, address, buffer_bytes, last_word, is_extended, timeout_ms = fields
         assert (opcode, namespace_id, is_extended) == (0x0E, NAMESPACE_ID, 1)
         assert 4 * (last_word + 1) == buffer_bytes
-        assert timeout_ms
+        assert timeout_ms == 0, "A timeout of the command would reset the controller."
+        time.sleep(self.report_seconds)
         generation = 0x01010101
         kind = WRITE_EXCLUSIVE if self.holder else 0
         report = struct.pack("<IBH", generation, kind, len(self.key_by_node)).ljust(64, b"\0")
@@ -153,6 +156,23 @@ def test_failed_report_is_not_taken_for_free_disk(driver):
     driver.failure_by_request[SEND_COMMAND] = INVALID_FIELD
     with raises_naming(DiskError, INVALID_FIELD):
         reserve_disk(open_disk(1), 5)
+    assert not driver.key_by_node
+
+
+def test_error_of_driver_is_not_taken_for_free_disk(driver):
+    driver.failure_by_request[SEND_COMMAND] = OSError(errno.EIO, "Input/output error")
+    with pytest.raises(OSError, match="Input/output error"):
+        reserve_disk(open_disk(1), 5)
+    assert not driver.key_by_node
+
+
+def test_node_gives_up_on_report_long_before_driver_does(driver, monkeypatch):
+    monkeypatch.setattr(reservation, "NVME_REPORT_TIMEOUT_SECONDS", 0.2)
+    driver.report_seconds = 30
+    started_at = time.monotonic()
+    with raises_naming(DiskError, "0.2 s"):
+        reserve_disk(open_disk(1), 5)
+    assert time.monotonic() - started_at < 15
     assert not driver.key_by_node
 
 
