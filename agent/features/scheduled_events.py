@@ -2,6 +2,8 @@
 
 import json
 import logging
+import math
+import time
 from collections.abc import Mapping
 from typing import Annotated, Any, NamedTuple
 
@@ -24,6 +26,8 @@ from agent.util.state_file import StateFile
 
 SCHEDULED_EVENTS_PATH = "scheduledevents?api-version=2020-07-01"
 DISRUPTIVE_EVENT_TYPES = ("Freeze", "Reboot", "Redeploy", "Preempt", "Terminate")
+ACTIVE_EVENT_POLL_SECONDS = 5
+"""How often the active node asks at most. Azure may announce an event only 30 s ahead."""
 
 
 class ScheduledEvent(NamedTuple):
@@ -94,11 +98,26 @@ class ScheduledEventsFeature(Feature):
         self.events: list[ScheduledEvent] = []
         self.announced = StateFile(self.paths.runtime_dir / "announced.json", "")
         self.event_types = ""
+        self.next_request_at = math.inf
         is_read_only = not self.run_deadline  # `loader.py check` sets no deadline.
         if self.settings.scheduled_events and not is_read_only:
             self.event_types = self.announced.value
-            self.fetcher.submit(fetch_scheduled_events)
+            self.request_events()
             self.collect_events(self.settings.timing.optional_wait_seconds)
+
+    def request_events(self) -> None:
+        """Ask Azure for the scheduled events, without waiting for the answer."""
+        self.next_request_at = time.monotonic() + ACTIVE_EVENT_POLL_SECONDS
+        self.fetcher.submit(fetch_scheduled_events)
+
+    def is_extra_request_due(self) -> bool:
+        """Return whether an active node should ask again before the main loop's next pass does."""
+        if self.event_types or self.fetcher.is_pending:
+            return False
+        # A handover at the very end of a pass would also leave the load balancer no time to notice
+        # it, because the next pass approves the event.
+        last_request_at = self.run_deadline - ACTIVE_EVENT_POLL_SECONDS
+        return self.next_request_at <= time.monotonic() <= last_request_at
 
     def collect_events(self, timeout_seconds: float) -> None:
         """Store the scheduled events that affect this VM, if Azure answers within the timeout."""
@@ -136,6 +155,10 @@ class ScheduledEventsFeature(Feature):
         events, the least preferred node goes first. During a stop, the node with the data keeps
         the whole notice period, because a restore may be running there.
         """
+        if result.state.has_role:
+            self.was_active = True
+            if self.is_extra_request_due():
+                self.request_events()
         context = result.context
         markers = result.view.markers
         waiting = [event for event in self.events if event.EventStatus == "Scheduled"]

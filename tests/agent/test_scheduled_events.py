@@ -3,6 +3,7 @@
 import json
 import re
 from dataclasses import replace
+from itertools import pairwise
 
 import pytest
 
@@ -209,9 +210,65 @@ def test_slow_scheduled_events_response_is_used_without_asking_again(
     assert contents == [None, None, {"StartRequests": [{"EventId": "the Freeze"}]}]
 
 
-def test_default_timing_allows_handover_within_spot_eviction_notice():
-    """The notice must cover one fetch per run, two cycles and the load balancer's probe."""
-    times = loader.AgentSettings().timing
-    probe_seconds = 5
-    known_seconds = times.period_seconds
-    assert known_seconds + 2 * times.look_seconds + probe_seconds <= 30
+def record_event_requests(world):
+    """Return a list that gets the time of each request for the scheduled events."""
+    world.announce_events()
+    document = world.cloud.site(world.metadata_host).pages[EVENTS]
+    times = []
+
+    def page(_):
+        times.append(loader.read_boot_clock())
+        return document
+
+    world.serve_metadata(EVENTS, page)
+    return times
+
+
+@pytest.mark.slow
+def test_active_node_asks_often_enough_for_a_notice_of_30_seconds(open_node):
+    """A handover also needs two cycles, the service's stop and the load balancer's probe."""
+    world = open_node(period=20, cycle_seconds=2)
+    world.advance_to_phase(0.02)
+    world.start_as_active()
+    times = record_event_requests(world)
+    for _ in range(3):
+        world.run()
+        assert world.is_active
+    gaps = [later - earlier for earlier, later in pairwise(times)]
+    assert max(gaps) < 9
+    assert min(gaps) > 4  # All software on a VM shares Azure's limit of five requests a second.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("is_active", "setting", "count"), [(False, "true", 1), (True, "false", 0)]
+)
+def test_other_nodes_send_no_extra_requests(open_node, is_active, setting, count):
+    world = open_node(me="node1" if is_active else "node3", period=20, cycle_seconds=2)
+    world.write_settings(scheduled_events=setting)
+    world.advance_to_phase(0.02)
+    if is_active:
+        world.start_as_active()
+    else:
+        world.start_as_passive()
+        world.set_peer_active("node2")
+    times = record_event_requests(world)
+    world.run()
+    assert world.is_active == is_active
+    assert len(times) == count
+
+
+@pytest.mark.slow
+def test_event_announced_during_a_run_moves_the_role_in_that_run(open_node):
+    world = open_node(period=20, cycle_seconds=2)
+    world.advance_to_phase(0.02)
+    world.start_as_active()
+    set_peer_taking_over(world, "node2")
+    world.announce_events("Freeze")
+    announcement = world.cloud.site(world.metadata_host).pages[EVENTS]
+    answers = iter([Page(json.dumps({"Events": []}))])
+    world.serve_metadata(EVENTS, lambda _: next(answers, announcement))
+    assert_handed_over(world, world.run(), "Freeze")
+    assert world.list_approved_events() == []  # The load balancer has to notice first.
+    world.run()
+    assert world.list_approved_events() == ["the Freeze"]
