@@ -8,6 +8,7 @@ An idle transient unit that refers to `active.target` prevents that. It ends wit
 has started it, so neither a rollback to an older agent nor an uninstallation has to remove it.
 """
 
+import logging
 import os
 import threading
 from contextlib import suppress
@@ -19,6 +20,7 @@ from agent.util.paths import Paths
 from agent.util.systemctl import run_systemd_command
 
 KEEP_LOADED_PREFIX = "keep-loaded-"
+MAX_SILENT_KEEP_ATTEMPTS = 4  # A promotion or a reload of systemd may cost an attempt or two.
 KEEP_LOADED_PROPERTIES = (
     f"Before={ACTIVE_TARGET}",  # This refers to the target without starting it.
     "DefaultDependencies=no",  # The service also has to stop quickly during a shutdown.
@@ -37,6 +39,7 @@ class LoadedUnits:
     def __init__(self) -> None:
         self._lock = threading.RLock()  # Queries and the start run in different threads.
         self._may_have_run = False  # The start guard has been open since the last unloading.
+        self._attempts = 0  # The starts of the referring unit since it was last seen.
 
     def keep(self, paths: Paths) -> None:
         """Make sure that the units stay loaded. After a failure, the next call tries again."""
@@ -47,7 +50,24 @@ class LoadedUnits:
             elif self._may_have_run and not paths.stopping_flag.exists():
                 self.unload()
                 self._may_have_run = False
-            start_referring_unit(paths)
+            self._ensure_referring_unit(paths)
+
+    def _ensure_referring_unit(self, paths: Paths) -> None:
+        """Start this process's referring unit if it is needed and missing. Raises `OSError`."""
+        name = f"{KEEP_LOADED_PREFIX}{os.getpid()}.service"
+        if Path(paths.root, "run/systemd/transient", name).exists() or not known_units(paths):
+            self._attempts = 0
+            return
+        self._attempts += 1
+        # systemd also accepts the start of a unit that then fails, so an error would not tell.
+        if self._attempts == MAX_SILENT_KEEP_ATTEMPTS + 1:
+            logging.warning(
+                "%s does not stay up, which slows down the queries of systemd. For the cause, run"
+                " `journalctl -u %s`",
+                name,
+                name,
+            )
+        start_referring_unit(name)
 
     def unload(self, timeout_seconds: float | None = None) -> None:
         """Let systemd forget the units that are down, until the next `keep`. Raises `OSError`."""
@@ -57,11 +77,8 @@ class LoadedUnits:
             run_systemd_command("systemctl", "stop", pattern, timeout_seconds=timeout_seconds)
 
 
-def start_referring_unit(paths: Paths) -> None:
-    """Start this process's unit that refers to `active.target`, if it is needed and missing."""
-    name = f"{KEEP_LOADED_PREFIX}{os.getpid()}.service"
-    if Path(paths.root, "run/systemd/transient", name).exists() or not known_units(paths):
-        return
+def start_referring_unit(name: str) -> None:
+    """Start a unit that refers to `active.target`, and that ends with this process."""
     run_systemd_command(
         "systemd-run",
         "--quiet",
