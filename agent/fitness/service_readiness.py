@@ -8,12 +8,33 @@ from agent.application.setup_result import find_setup_problem
 from agent.protocol.context import ClusterContext
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import FitnessCheck
-from agent.service.records import find_unguarded_unit, known_units, linked_units, list_pause_files
+from agent.service.records import (
+    START_GUARD_DROP_IN_NAME,
+    GuardTest,
+    find_unguarded_unit,
+    has_start_guard,
+    known_units,
+    linked_units,
+    list_pause_files,
+)
 from agent.service.status import ManagedUnit
+from agent.service.systemd import show_units
 from agent.util.background import BackgroundWorker
 from agent.util.files import read_optional_text, write_atomic
+from agent.util.paths import Paths
 from agent.util.reason import Reason
 from agent.util.systemctl import try_systemctl
+
+
+def has_written_or_loaded_guard(paths: Paths, unit_name: str) -> bool:
+    """Return whether a unit has its start guard, even during a daemon-reload. Raises `OSError`.
+
+    A reload deletes the guard's file for a moment, but systemd answers only after the reload.
+    """
+    if has_start_guard(paths, unit_name):
+        return True
+    units = show_units([unit_name]).values()
+    return any(f"/{START_GUARD_DROP_IN_NAME}" in unit["DropInPaths"] for unit in units)
 
 
 class ServiceReadinessFeature(FitnessCheck):
@@ -28,7 +49,7 @@ class ServiceReadinessFeature(FitnessCheck):
         """Create the worker that runs `systemctl daemon-reload`."""
         self.reloader: BackgroundWorker[None] = self.create_worker()
 
-    def find_readiness_problem(self) -> Reason | None:
+    def find_readiness_problem(self, has_guard: GuardTest = has_start_guard) -> Reason | None:
         """Return why the application is not ready to run on this node, or None if it is.
 
         The setup script must have finished, and every unit of the service must be guarded, which
@@ -39,7 +60,7 @@ class ServiceReadinessFeature(FitnessCheck):
         # The check is repeated until it passes, because a reload of systemd may fix the problem.
         # Then only a new unit repeats it, because each reload deletes the guards for a moment.
         if self.unguarded_reason or not self.checked_units.issuperset(units):
-            self.unguarded_reason = find_unguarded_unit(self.paths, units)
+            self.unguarded_reason = find_unguarded_unit(self.paths, units, has_guard)
         self.checked_units = frozenset(units)
         if problem := find_setup_problem(self.paths):
             return Reason("not_set_up", f"the service is not installed: {problem}", cause=problem)
@@ -53,7 +74,15 @@ class ServiceReadinessFeature(FitnessCheck):
 
     def find_problems(self) -> Iterator[Reason]:
         """Yield why the application is not ready to run on this node, if it is not."""
-        if reason := self.find_readiness_problem():
+        try:
+            reason = self.find_readiness_problem(has_written_or_loaded_guard)
+        except OSError as error:
+            message = (
+                "could not verify that the service is blocked from starting on a passive node"
+                f" ({error}); repeat the check"
+            )
+            reason = Reason("service_unknown", message)
+        if reason:
             yield reason
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:

@@ -45,6 +45,25 @@ def test_check_command_diagnoses_why_node_has_no_quorum(node):
     assert_names(result.errors, "node2: ", "node3: ", "cluster's")
 
 
+@pytest.mark.slow
+def test_check_advises_a_reload_only_if_systemd_has_not_loaded_the_guard(node):
+    """During a reload, the guard's file is missing for a moment."""
+    node.start_as_passive()
+    node.join_unit("web.service")
+    guard = node.paths.generator_dir / "web.service.d" / loader.START_GUARD_DROP_IN_NAME
+    guard.unlink()
+    assert_names(node.run("check").errors, "web.service", "daemon-reload")
+
+    node.systemd.properties["web.service"] = {"DropInPaths": str(guard)}
+    assert "web.service" not in node.run("check").errors
+
+    node.systemd.is_responding = False
+    result = node.run("check")
+    assert result.code == 2
+    assert_names(result.errors, "systemd did not respond")
+    assert "daemon-reload" not in result.errors
+
+
 ANALYZED = """
 echo writer.service: Command /opt/write is not executable: No such file or directory
 echo "/etc/systemd/system/loader.service:33: Unknown key 'RestartMode', ignoring."
