@@ -216,6 +216,19 @@ def test_application_update_waits_for_running_installer(world):
     assert len(list_setup_starts(world)) == 1
 
 
+def test_active_node_does_not_install_when_its_turn_has_come(world):
+    """A failover can promote a node that has just been told to install."""
+    world.start_as_active()
+    for peer in world.peers:
+        world.set_peer_voting(peer, unfit=True, rollout_step=STEP)
+    adopt_application(world, NEW)
+    for _ in range(3):
+        run_and_read_progress(world)
+        assert world.is_active
+        assert list_setup_starts(world) == []
+        assert world.paths.setup_checksums.read_text() == f"{OLD}\n"
+
+
 def test_manually_installed_application_is_not_reinstalled(world):
     adopt_application(world, NEW, installed=True)
     run_and_read_progress(world)
