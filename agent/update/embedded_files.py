@@ -60,6 +60,7 @@ SYSTEMD_FILES = (
     "systemd/setup.service",
     "systemd/started@.target",
     "systemd/stop-active.service",
+    "systemd/undo.countdown.service",
     "systemd/undo.service",
     "systemd/undo.timer",
     "systemd/wanted@.target",

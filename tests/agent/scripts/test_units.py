@@ -323,6 +323,15 @@ def test_boot_cleanup_unit_is_ordered_before_apache_and_agent():
     assert {"apache2.service", "loader.timer", "loader.service"} <= {*" ".join(lines).split()}
 
 
+def test_no_timer_depends_on_a_setting_that_a_reload_restarts():
+    """tests/lab/test_reloads.py shows the effect on a real systemd."""
+    timers = [name for name in UNITS if name.endswith(".timer")]
+    assert [name for name in timers if "OnActiveSec" in read_unit(name)["Timer"]] == ["undo.timer"]
+    countdown = read_unit("undo.timer")["Unit"]["Wants"]
+    assert read_unit(countdown)["Unit"]["PartOf"] == "undo.timer"
+    assert Unit(render_unit(countdown, 6))["Service"]["ExecStart"] == "/bin/sleep 30"
+
+
 def test_only_expected_units_have_install_section():
     assert [name for name in UNITS if read_unit(name).has_section("Install")] == [
         "bootup.service",
