@@ -35,6 +35,7 @@ from deploy.azure.inventory import (
     build_settings_tags,
     determine_deferred_settings,
     has_owner_tag,
+    inspect_agent_upgrade,
     inspect_resources,
     is_provisioned,
 )
@@ -576,6 +577,8 @@ def publish_cluster_release(cluster: AzureCluster) -> None:
             cluster.latest_release = fetch_latest_release(
                 site, load_cached_release(state_path), cluster.get_allowed_signers()
             )
+            if cluster.latest_release:
+                inspect_agent_upgrade(cluster, is_site_readable=True)
         if cluster.site_error:
             determine_deferred_settings(cluster)
         draft = cluster.build_next_release()

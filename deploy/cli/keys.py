@@ -16,6 +16,7 @@ from deploy.operations.change.apply_release import (
     ClusterSession,
     execute_request,
 )
+from deploy.operations.change.release_site import open_release_site
 from deploy.operations.keys.replace_key import replace_cluster_key
 from deploy.release.edit import (
     add_signer,
@@ -23,9 +24,15 @@ from deploy.release.edit import (
     remove_signer,
     rotate_cluster_key,
 )
+from deploy.release.publish import read_unverified_release
 from deploy.release.signing import RECOVER_HINT, compute_key_fingerprint, read_public_key
 from deploy.state_dir import StateDir
 from deploy.status.judging.heartbeat_size import validate_room_for_key
+from deploy.status.judging.upgrade_guard import (
+    fetch_known_nodes,
+    validate_published_agent,
+    validate_running_agents,
+)
 from deploy.status.reading.fetch import load_cluster_endpoints
 
 REMOVAL_NOTICE = (
@@ -96,6 +103,10 @@ def keys_rotate_command(session: ClusterSession) -> None:
     state = StateDir(session.state_dir)
     if state.read_key() is None:
         raise CommandError(f"The cluster key file {state.key_file} does not exist. {RECOVER_HINT}")
+    # An older agent may not shorten its heartbeats, which another key could make unreadable.
+    validate_running_agents(fetch_known_nodes(session.state_dir))
+    with open_release_site(session.state_dir) as site:
+        validate_published_agent(site, read_unverified_release(site))
     validate_room_for_key(load_cluster_endpoints(session.state_dir))
 
     new_key = secrets.token_hex(32)

@@ -3,11 +3,13 @@
 import re
 
 OLDEST_SUPPORTED_VERSION = (0, 17, 1)
+UPGRADE_NOTE = '"Upgrade from 0.17.0 or older" in CHANGELOG.md'
+# These two texts have no final period.
 UPGRADE_STEP = (
     "First publish with version 0.17.1 (commit a063d344), and wait until all nodes run it. See"
-    ' "Upgrade from 0.17.0 or older" in CHANGELOG.md'
+    f" {UPGRADE_NOTE}"
 )
-"""What the operator of an older cluster has to do, without the final period."""
+UNCHECKED_NODES_ADVICE = f"If a node has never run version 0.17.1 or later, see {UPGRADE_NOTE}"
 
 
 def is_version_too_old(version: str) -> bool:

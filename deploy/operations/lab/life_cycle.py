@@ -85,6 +85,7 @@ from deploy.release.publish import (
     fetch_and_cache_release,
     load_cached_release,
     publish_release,
+    read_unverified_release,
 )
 from deploy.release.published_secrets import compare_applications, review_secrets
 from deploy.release.signing import (
@@ -94,6 +95,7 @@ from deploy.release.signing import (
     read_public_key,
 )
 from deploy.status.judging.cluster_view import poll_cluster_views
+from deploy.status.judging.upgrade_guard import validate_agent_upgrade
 from deploy.status.reading.fetch import load_cluster_endpoints
 from deploy.util.checkout import CHECKOUT_DIR, DEFAULT_NODES_FILE
 from deploy.util.files import format_json
@@ -263,6 +265,10 @@ def provide_service_packages(lab: Lab, service: Service) -> None:
 
 def bring_up_lab(lab: Lab) -> None:
     """Create any missing images, network, services and nodes of the lab, and wait for the boot."""
+    if not (lab.bare or lab.commit):  # `lab up` publishes no agent to these.
+        site = DirectorySite(cloud_services.LAB_SITE_DIR)
+        for warning in validate_agent_upgrade(site, read_unverified_release(site), LAB_STATE_DIR):
+            console.print(warning)
     network.validate_addresses_unused(lab.plan)
     ensure_boot_images(lab.suite, machines=bool(lab.machines))
     mount_lab_memory()

@@ -20,6 +20,7 @@ from deploy.operations.publish.site_owner import find_site_owner
 from deploy.operations.publish.to_cluster import (
     apply_config_file,
     describe_wrong_key,
+    guard_agent_upgrade,
     lacks_key_for_application,
     load_validated_settings,
     prepare_agent_update,
@@ -81,6 +82,7 @@ def publish_to_directory(
         else:
             destination = open_one_directory(state, site, warn)
         previous = fetch_and_cache_release(destination, folder, key)
+        guard_agent_upgrade(destination, previous, folder)
         release, settings, warnings = prepare_release(
             session, cluster, site, previous, nodes_info=nodes_info, key=key
         )

@@ -29,6 +29,7 @@ from deploy.release.publish import Publication, SignedRelease
 from deploy.release.service_stop import get_service_stop
 from deploy.status.explaining.hints import format_name_list
 from deploy.status.explaining.start_advice import VersionChoice, find_version_choice
+from deploy.status.judging.upgrade_guard import validate_published_agent, validate_running_agents
 from deploy.status.reading.fetch import (
     PARSE_ERRORS,
     ClusterEndpoints,
@@ -195,14 +196,16 @@ class NodeSurvey:
 def survey_nodes(session: ClusterSession) -> NodeSurvey:
     """Fetch the latest release and each node's report, and change nothing.
 
-    Raise `CommandError` if the operator may not sign releases.
+    Raise `CommandError` if the operator may not sign releases, or if the agent is too old.
     """
     load_cluster_endpoints(session.state_dir)  # Reject an invalid cluster first.
     require_root_for_lab(session.state_dir)
     key = resolve_signing_key(session.signing_key, session.state_dir)
     with open_release_site(session.state_dir) as site:
         latest = require_latest_release(site, session.state_dir, key)
+        validate_published_agent(site, latest.release)
     validate_may_sign(latest.release, key)
     survey = NodeSurvey(session, latest, drop_expired_directives(latest.release, session.now()))
     survey.fetch_reports()
+    validate_running_agents(survey.views)
     return survey
