@@ -52,7 +52,6 @@ EVENT_WARNING_CODES = ("job_interrupted", "job_missed")
 class NotificationState(NamedTuple):
     """The notifications that this node has sent or has yet to send. Times are Unix times."""
 
-    last_active_node: Annotated[str, "active"]  # Only agents up to 0.10.0 use this.
     # The topics that currently apply, and when each began to.
     first_seen_at: Annotated[dict[str, float], "since"]
     # Those of them that operators have been told about.
@@ -63,8 +62,8 @@ class NotificationState(NamedTuple):
     unconfirmed_messages: Annotated[Mapping[str, str], "refused"] = {}
     failure_count: Annotated[int, "refusals"] = 0  # How many deliveries in a row have failed.
     retry_at: Annotated[float, "again"] = 0.0
-    # Only agents up to 0.10.0 use this.
-    last_outage_at: Annotated[float, "outage_seconds"] = 0.0
+    # Nothing uses this, but after a rollback, version 0.17.1 discards a file that lacks it.
+    last_active_node: Annotated[str, "active"] = ""
     # The webhook to which this state belongs.
     encrypted_webhook_url: Annotated[str, "hook"] = ""
     # The warnings that were sent and have recently ended, and when each did.
@@ -81,7 +80,6 @@ def create_notification_state(encrypted_webhook_url: str = "") -> NotificationSt
     """Return the state of a webhook to which nothing has been sent yet."""
     webhook_id = hashlib.sha256(encrypted_webhook_url.encode()).hexdigest()[:8]
     return NotificationState(
-        last_active_node="",
         first_seen_at={},
         notified_topics=[],
         pending_messages={},

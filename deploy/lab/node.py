@@ -119,7 +119,7 @@ def power_on(node: Node) -> None:
         "--capability=CAP_NET_ADMIN",
         "--system-call-filter=@keyring",
         f"--bind={images}:/var/lib/containers",
-        *disk.prepare_container_disk(guest.root),
+        *disk.list_container_disk_options(),
     ]
     container.start_container(guest, "--boot", *options)
 

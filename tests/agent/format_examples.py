@@ -231,7 +231,6 @@ NEWS = loader.NotificationState(
     unconfirmed_messages={"weak": "The cluster can't bear another failure."},
     failure_count=3,
     retry_at=1_790_000_302.5,
-    last_outage_at=1_789_999_903.5,
     encrypted_webhook_url="aG9vaw==",
 )
 

@@ -637,14 +637,10 @@ def test_state_of_directory_follows_from_its_marker_files(mounted, names, moving
 
 def test_local_test_cluster_shares_storage_through_directory_or_iscsi(tmp_path, monkeypatch):
     monkeypatch.setattr(shared, "SHARED_DIR", tmp_path / "disk")
-    monkeypatch.setattr(shared, "ALWAYS_MOUNTED_FLAG", tmp_path / "always")
     plan = build_lab_plan(disk_gib=1)
-    assert shared.prepare_container_disk(tmp_path) == []
+    assert shared.list_container_disk_options() == []
     shared.ensure_shared_disk(Lab(plan))
-    assert shared.prepare_container_disk(tmp_path) == [f"--bind={tmp_path}/disk:/var/lib/lab-disk"]
-    assert (tmp_path / shared.DISK_DROP_IN_PATH).exists()
-    shared.ensure_shared_disk(Lab(plan, commit="d6d4057b"))
-    assert shared.prepare_container_disk(tmp_path) == [f"--bind={tmp_path}/disk:/srv/active"]
+    assert shared.list_container_disk_options() == [f"--bind={tmp_path}/disk:/var/lib/lab-disk"]
     monkeypatch.setenv("PATH", "/nowhere")
     with pytest.raises(CommandError, match=r"`apt-get install .* tgt qemu-block-extra`"):
         shared.ensure_shared_disk(Lab(plan, machines=frozenset({"node1"})))
