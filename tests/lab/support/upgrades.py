@@ -22,7 +22,7 @@ from tests.lab.support.cluster import (
     run_cli,
 )
 from tests.lab.support.marks import make_lab_spec
-from tests.support.released import NO_HISTORY_REASON
+from tests.support.released import NO_HISTORY_REASON, PREVIOUS_RELEASE
 from tests.support.run_directory import ROOMY_RUN_OPTIONS, remount_run
 
 AGENT = build_agent()
@@ -110,6 +110,28 @@ def publish_from(checkout):
             return
         RELEASE_FILE.touch()  # See `repeat_slow_self_checks`.
     pytest.fail(f"the nodes did not apply the release from {checkout}")
+
+
+def replace_agent(cluster, checkout):
+    """Publish a checkout's agent, and wait until it has passed its trial on all nodes."""
+    build = compute_build_id(run_cli("agent", checkout=checkout).encode())
+    publish_from(checkout)
+
+    def is_replaced():
+        repeat_slow_self_checks(cluster)
+        return all(
+            status.get("generation") == build and status.get("release", {}).get("proven")
+            for status in map(cluster.fetch_status, cluster.nodes)
+        )
+
+    cluster.wait_for("the agent on all nodes", is_replaced, 2 * UPGRADE_TIMEOUT_SECONDS)
+
+
+def upgrade_to_previous_release(cluster, directory):
+    """Take an older cluster to the release from which this checkout can upgrade it."""
+    directory.mkdir()
+    extract_commit(PREVIOUS_RELEASE, directory)
+    replace_agent(cluster, directory)
 
 
 def build_modified_agent(original, replacement):
