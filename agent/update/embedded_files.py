@@ -18,6 +18,7 @@ AGENT_FILES = (
     "agent/scripts/guard.sh",
     "agent/scripts/health.sh",
     "agent/scripts/install.sh",
+    "agent/scripts/pam.sh",
     "agent/scripts/patch.sh",
     "agent/scripts/port.py",
     "agent/scripts/rollback.sh",
@@ -30,6 +31,8 @@ AGENT_FILES = (
     "agent/templates/index.html",
     "agent/templates/logrotate.conf",
     "agent/templates/needrestart.conf",
+    "agent/templates/pam.conf",
+    "agent/templates/pam.env",
     "agent/templates/web-server.conf",
 )
 SYSTEMD_FILES = (
@@ -54,6 +57,7 @@ SYSTEMD_FILES = (
     "systemd/loader.service",
     "systemd/loader.timer",
     "systemd/local-copies.service",
+    "systemd/pam-rule.service",
     "systemd/patch.service",
     "systemd/port.service",
     "systemd/rollback.service",

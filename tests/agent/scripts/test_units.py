@@ -341,6 +341,7 @@ def test_only_expected_units_have_install_section():
         "install.service",
         "loader.timer",
         "local-copies.service",
+        "pam-rule.service",
         "port.service",
         "setup.service",  # This is for clusters with an application.
         "undo.timer",
