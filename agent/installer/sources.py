@@ -34,7 +34,7 @@ class Link(NamedTuple):
     target: str  # This is relative to the link's own directory.
 
 
-OperatorFiles = dict[str, SourceFile | Link]
+OperatorFiles = dict[str, bytes | SourceFile | Link]
 """What the operator wants at each path on the node."""
 
 

@@ -1,0 +1,60 @@
+"""Test what the installer makes of cron files. tests/lab/test_escaping_processes.py runs cron."""
+
+import subprocess
+
+import pytest
+
+from agent.installer import cron
+from agent.util.refusal import RefusalError
+from tests.support.messages import assert_names
+
+PATH = "/etc/cron.d/billing"
+
+
+def list_lines(content):
+    return [line for line in content.decode().splitlines() if not line.startswith("#")]
+
+
+def test_job_gets_its_variables_and_the_launcher_does_not(tmp_path):
+    text = f"A = 'x  y'\nBASH_ENV=/none\nHOME={tmp_path}\n 5 4 * * 1 app echo \"$A\" \\%d $PWD%in"
+    files = cron.convert_cron_file(PATH, text.encode())
+    mail, job = list_lines(files.pop(PATH))
+    ((script_path, script),) = files.items()
+    assert mail == "MAILTO=app"
+    assert job == f"5 4 * * 1 root {cron.CRON_LAUNCHER_PATH} app {script_path}%in"
+    assert subprocess.check_output(["sh", "-c", script], text=True) == f"x  y %d {tmp_path}\n"
+
+
+def test_recipient_of_the_mails_is_kept():
+    files = cron.convert_cron_file(PATH, b'MAILTO=""\n@daily app true\n')
+    assert list_lines(files[PATH])[:-1] == ['MAILTO=""']
+
+
+def test_system_crontab_still_runs_the_jobs_of_the_node_everywhere():
+    own = "17 *\t* * *\troot\tcd / && run-parts --report /etc/cron.hourly"
+    files = cron.convert_cron_file("/etc/crontab", f"{own}\n@daily root bill\n".encode())
+    lines = list_lines(files["/etc/crontab"])
+    assert own in lines
+    assert cron.CRON_LAUNCHER_PATH in lines[-1]
+
+
+@pytest.mark.parametrize(
+    ("path", "content"),
+    [
+        (PATH, b"# This replaces a package's file.\n"),
+        (PATH, b"MAILTO=root\n"),
+        ("/etc/cron.daily/man-db", b"#!/bin/sh\n"),
+        ("/etc/cron.d/.placeholder", b"text"),
+        ("/etc/cron.allow", b"root\n"),
+        ("/opt/app/etc/cron.d/billing", b"@daily root bill\n"),
+    ],
+)
+def test_file_without_a_job_is_installed_as_it_is(path, content):
+    assert cron.convert_cron_files({path: content}) == {}
+
+
+def test_job_of_an_unknown_user_is_refused():
+    files = cron.convert_cron_files({PATH: b"@daily root true\n* * * * * php7 /opt/job.php\n"})
+    with pytest.raises(RefusalError) as refusal:
+        cron.validate_cron_users(files.values())
+    assert_names(str(refusal.value), "php7")
