@@ -75,6 +75,7 @@ class LikelyMistakes:
         self.files: dict[Mistake, list[tuple[str, str]]] = {}
         # These files can be judged only together with others, by `review_configuration`.
         self.configuration: dict[str, bytes] = {}
+        self.destinations: dict[str, str] = {}  # This has the same keys.
 
     def check_file(
         self, setting: str, path: str, destination: str, mode: int, content: bytes
@@ -84,6 +85,7 @@ class LikelyMistakes:
             self.files.setdefault(mistake, []).append((setting, path))
         if may_be_configuration(setting, destination, content):
             self.configuration[path] = content
+            self.destinations[path] = destination
 
     def list_warnings(self, *, may_be_public: bool) -> Iterator[str]:
         """Yield one warning for each kind of mistake, naming the first few files."""

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from pathlib import PurePosixPath
 
 from deploy.release.configuration_warnings import ConfigurationFiles
-from deploy.release.service_files import convert_to_unix_text
+from deploy.release.unit_syntax import list_commands, split_commands
 
 MIGRATION_COMMANDS = {
     "aerich": ("upgrade",),
@@ -48,15 +48,12 @@ LAUNCHER_PATTERN = re.compile(
 """Matches programs that always run their arguments. Any other program may decide not to."""
 
 RECIPE_PROGRAM = "migrate-once"
-EXEC_START_PRE_PATTERN = re.compile(r"(?m)^[ \t]*ExecStartPre[ \t]*=[ \t]*[-@:+!|]*(.*)")
-SEPARATOR_PATTERN = re.compile(r"&&|\|\||;\s")
-COMMENT_PATTERN = re.compile(r"(?m)^[ \t]*[#;].*\n?")
 
 
 def review_migrations(files: ConfigurationFiles) -> Iterator[str]:
     """Yield a warning for each file that applies migrations in `ExecStartPre=`."""
     for path, content in files.items():
-        migrations = map(find_migration, list_pre_start_commands(content))
+        migrations = map(find_migration, list_commands(content, "ExecStartPre"))
         if migration := next(filter(None, migrations), None):
             yield (
                 f"warning: {path} runs `{migration}` in ExecStartPre=, and so at every start. If a"
@@ -66,20 +63,14 @@ def review_migrations(files: ConfigurationFiles) -> Iterator[str]:
             )
 
 
-def list_pre_start_commands(unit: bytes) -> list[str]:
-    """Return the command line of each `ExecStartPre=` in a unit or a drop-in."""
-    text = convert_to_unix_text(unit, "/etc/").decode(errors="replace")
-    # systemd ignores a comment even between the parts of a continued line.
-    text = COMMENT_PATTERN.sub("", text).replace("\\\n", " ")
-    return EXEC_START_PRE_PATTERN.findall(text)
-
-
 def find_migration(command_line: str) -> str | None:
     """Return the tool and the subcommand with which a command line applies migrations, or None.
 
     The result has no other argument, because a database's URL may contain a password.
     """
-    commands = [split_words(command) for command in SEPARATOR_PATTERN.split(command_line)]
+    commands = [
+        [PurePosixPath(word).name for word in words] for words in split_commands(command_line)
+    ]
     program = next(iter(commands[0]), "")
     if program not in MIGRATION_COMMANDS and not LAUNCHER_PATTERN.fullmatch(program):
         return None
@@ -91,8 +82,3 @@ def find_migration(command_line: str) -> str | None:
                 if f" {subcommand} " in f" {' '.join(words[position + 1 :])} ":
                     return f"{tool} {subcommand}"
     return None
-
-
-def split_words(command: str) -> list[str]:
-    """Return the words of a command, without quotes and without the directories of paths."""
-    return [PurePosixPath(word).name for word in re.findall(r"""[^\s"']+""", command)]

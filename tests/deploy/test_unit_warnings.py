@@ -71,7 +71,7 @@ def test_plan_and_publish_warn_and_succeed(app, run_cli):
         "/opt/flyway/flyway -url=jdbc:postgresql:billing migrate",
         '/usr/local/bin/migrate -database "postgres://db/billing?a=1&b=2" -path migrations up',
         "+/bin/sh -ec 'cd /opt/billing && ./manage.py migrate --check || ./manage.py migrate'",
-        "/usr/bin/podman run --rm billing alembic upgrade head",
+        "/usr/bin/podman run --cgroups=split billing alembic upgrade head",
         "/usr/bin/python3 \\\n# A comment.\n    manage.py migrate",
     ],
 )
