@@ -7,5 +7,5 @@ class FailedSetup(NamedTuple):
     """An installation of an application version that has failed, and that the node retries."""
 
     # Of an earlier version, the node knows only the hash, or "" if it got it at its first boot.
-    version: Annotated[str, "version"]
-    is_retry_running: Annotated[bool, "retry_running"]
+    version: Annotated[str, "version"] = ""
+    is_retry_running: Annotated[bool, "retry_running"] = False

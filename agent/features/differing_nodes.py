@@ -15,7 +15,7 @@ from agent.rules.effects import CycleResult
 from agent.runtime.peer_client import format_node_url
 from agent.util.http_client import create_session, http_request
 from agent.util.http_types import RequestError
-from agent.util.json_codec import from_json, to_json
+from agent.util.json_codec import from_json
 from agent.util.node_warning import NodeWarning
 
 MAX_PEER_STATUS_BYTES = 1 << 18
@@ -90,7 +90,7 @@ class DifferingNodesFeature(PeriodicCheck):
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
         """Start the comparison if it is due, and return the hashes for status.json."""
         super().after_cycle(result)
-        return {"version_hashes": to_json(self.version_hashes)}
+        return {"version_hashes": self.version_hashes}
 
     def find_warnings(self) -> Iterator[NodeWarning]:
         """On the active node, yield warnings about peers that have other software versions."""

@@ -8,6 +8,7 @@ from agent.protocol.state import ElectionState, RolePhase
 from agent.reporting.history import HistoryRecorder, record_history_event
 from agent.reporting.legacy_status import build_warning_entries
 from agent.reporting.metrics import write_metrics
+from agent.reporting.node_status import NodeStatus, add_status_entries
 from agent.reporting.status_page import build_minimal_status, build_status_page, write_status_page
 from agent.reporting.trace_log import log_cycle_trace
 from agent.rules.effects import CycleResult, find_unfit_reason
@@ -15,7 +16,7 @@ from agent.runtime.executor import EffectExecutor
 from agent.util.containment import contain
 from agent.util.log import log_role, log_to_journal
 from agent.util.node_warning import NodeWarning
-from agent.util.reason import Reason, collect_reason_fields
+from agent.util.reason import Reason
 
 
 class CycleSummary(NamedTuple):
@@ -64,10 +65,11 @@ class CycleReporter:
         self, result: CycleResult, entries: Mapping[str, Any], warnings: Sequence[NodeWarning]
     ) -> None:
         """Report a cycle, with the features' `entries` for `status.json` and their warnings."""
-        entries = {**entries, **build_warning_entries(warnings)}
+        warning_entries = build_warning_entries(warnings)
         status = None
         with contain("status_page"):
-            status = self._publish_status(build_status_page(self._executor, result), entries)
+            page = build_status_page(self._executor, result)
+            status = self._publish_status(page, {**entries, **warning_entries})
         if status:
             with contain("metrics"):
                 write_metrics(self._paths.metrics, status)
@@ -75,24 +77,20 @@ class CycleReporter:
                 self._record_history(status, result)
         else:
             with contain("status_page"):
-                self._publish_status(build_minimal_status(result), entries)
+                self._publish_status(build_minimal_status(result), warning_entries)
         with contain("history"):
             self._report_aborted_starts()
         with contain("log"):
-            self._log_if_changed(result, entries["warning"])
+            self._log_if_changed(result, warning_entries["warning"])
 
-    def _publish_status(
-        self, page: Mapping[str, Any], entries: Mapping[str, Any]
-    ) -> dict[str, Any]:
-        """Write `status.json`, and return its content, in which the reasons are still objects."""
-        status = {**page, **entries}
-        # Add the machine-readable code of each message before the messages become plain text.
-        status["codes"] |= collect_reason_fields(status)
+    def _publish_status(self, page: NodeStatus, entries: Mapping[str, Any]) -> NodeStatus:
+        """Add the features' entries to a status, write it to `status.json`, and return it."""
+        status = add_status_entries(page, entries)
         with contain("status_page"):  # The history may be on another disk, which is not full.
             write_status_page(self._paths, status)
         return status
 
-    def _record_history(self, status: dict[str, Any], result: CycleResult) -> None:
+    def _record_history(self, status: NodeStatus, result: CycleResult) -> None:
         """Add the changes since the last cycle to the history."""
         probe_changes = self._executor.probe_changes
         self._executor.probe_changes = []

@@ -5,6 +5,7 @@ import difflib
 import json
 import os
 import time
+from dataclasses import replace
 from typing import Any
 
 from agent import ConfigError, UnknownIdentityError
@@ -13,13 +14,14 @@ from agent.config.settings import SETTING_NAMES
 from agent.protocol.marker import read_page
 from agent.reporting.legacy_status import build_warning_entries
 from agent.reporting.metrics import write_metrics
+from agent.reporting.node_status import add_status_entries, decode_node_status
 from agent.reporting.status_page import write_status_page
 from agent.util.clocks import format_utc, read_boot_clock
 from agent.util.containment import describe_error
 from agent.util.disk_usage import list_system_disk_warnings
 from agent.util.json_codec import read_json
 from agent.util.paths import Paths
-from agent.util.reason import Reason, collect_reason_fields
+from agent.util.reason import Reason
 
 
 def format_public_error(paths: Paths, error: Exception) -> str:
@@ -60,31 +62,30 @@ def write_failure_status(paths: Paths, error: Exception) -> None:
         previous_status = json.loads(read_page(paths.status))
     identity = read_json(paths.identity, Identity)
     cause = format_public_error(paths, error)
-    status: dict[str, Any] = {
-        "node": identity.name if identity else os.uname().nodename,
+    status = decode_node_status(previous_status if isinstance(previous_status, dict) else {})
+    node_name = status.node or (identity.name if identity else os.uname().nodename)
+    status = replace(
+        status,
+        node=node_name,
+        role="passive",
+        codes={},
         # The boot time is used if no cycle has completed since then.
-        "at": format_utc(time.time() - read_boot_clock()),
-    }
-    if isinstance(previous_status, dict):
-        status |= previous_status
-    node_name = status["node"]
+        written_at=status.written_at or format_utc(time.time() - read_boot_clock()),
+        # Readers trust the status for this long after it was written, so they treat it as stale.
+        fresh_seconds=0.1,
+        reachable=[],
+        lease_seconds=None,
+    )
     reason = Reason("run_failed", f"the agent on {node_name} cannot run: {cause}")
     outage = f"No node is active, as far as {node_name} can see: {reason}"
-    status |= {
-        "role": "passive",
+    entries: dict[str, Any] = {
         "reason": reason,
         "outage": Reason("nobody_active", outage, cause=reason),
         "unfit": Reason("run_failed", cause),
-        "reachable": [],
-        "lease_seconds": None,
-        # Readers trust the status for this long after `at`, so they will treat it as stale.
-        "fresh_seconds": 0.1,
     }
     with contextlib.suppress(OSError):
         if disk_warnings := list_system_disk_warnings(paths):  # This is the likely cause.
-            status |= build_warning_entries(disk_warnings)
-    status["codes"] = collect_reason_fields(status)
+            entries |= build_warning_entries(disk_warnings)
+    status = add_status_entries(status, entries)
     write_status_page(paths, status)
-    # The page lacks the metrics' inputs if no cycle has completed since the boot.
-    if "peers" in status:
-        write_metrics(paths.metrics, status)
+    write_metrics(paths.metrics, status)

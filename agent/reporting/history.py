@@ -4,13 +4,14 @@ import contextlib
 import json
 import re
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Annotated, Any, NamedTuple
 
 from agent.protocol.state import ElectionState
 from agent.reporting.failed_rollout import find_failed_rollout
+from agent.reporting.node_status import NodeStatus, ReleaseStatus
 from agent.reporting.outages import OutageTracker, convert_to_unix_time, update_outage_tracker
-from agent.rules.effects import CycleResult
+from agent.rules.effects import CycleResult, find_unfit_reason
 from agent.rules.votes import compute_lease_expiry
 from agent.runtime.executor import ProbeCreation, ProbeRemoval
 from agent.util.clocks import format_utc_ms
@@ -39,6 +40,14 @@ class HistoryContext(NamedTuple):
     refusal_reason: Annotated[Reason | None, "refused", OPTIONAL_REASON] = None
     # This says why the node cannot take the active role.
     unfit_reason: Annotated[Reason | None, "unfit", OPTIONAL_REASON] = None
+
+
+def restore_reason(message: str, description: Mapping[str, Any]) -> Reason:
+    """Return the reason with a message and with its entry in the status's `codes`."""
+    fields = dict(description)
+    code = fields.pop("code", None)
+    cause = fields.pop("cause", None)
+    return Reason(code, message, restore_reason("", cause) if cause else None, **fields)
 
 
 def trim_history(lines: list[str]) -> list[str]:
@@ -97,7 +106,7 @@ class HistoryRecorder:
 
     def record_cycle(
         self,
-        status: dict[str, Any],
+        status: NodeStatus,
         result: CycleResult,
         probe_changes: Iterable[ProbeCreation | ProbeRemoval],
     ) -> None:
@@ -106,12 +115,13 @@ class HistoryRecorder:
         `status` is the content of `status.json`. Role and release lines are written only if the
         tracked state differs from that of the previous cycle.
         """
-        current = self._build_context(status, result)
+        release = status.release or ReleaseStatus(0, 0, [])
+        current = self._build_context(status, release, result)
         lines = list(self._report_clock_step(current, result.state))
         if current != self._context:
             lines.extend(self._report_role_changes(current, status, result, probe_changes))
-            lines.extend(self._report_release_and_fitness(current, status["release"]))
-        lines.extend(self._report_hold(current, has_hold=status["held_by_stop"]))
+            lines.extend(self._report_release_and_fitness(current, release))
+        lines.extend(self._report_hold(current, has_hold=bool(status.is_held)))
         lines.extend(self._report_outage(current, result))
         lines.extend(self._report_failed_rollout(current, result))
         self._last_state = result.state
@@ -120,24 +130,27 @@ class HistoryRecorder:
         if lines or not self._paths.history_page.exists():
             append_history(self._paths, lines)
 
-    def _build_context(self, status: dict[str, Any], result: CycleResult) -> HistoryContext:
+    def _build_context(
+        self, status: NodeStatus, release: ReleaseStatus, result: CycleResult
+    ) -> HistoryContext:
         """Extract the state that the history tracks from the content of `status.json`."""
-        node_name = status["node"]
-        active = status["active"]
-        release = status["release"]
+        active = status.serving_node or ""
         # Record the term (election number) of the active node: this node's own, or the one in the
         # active peer's heartbeat. While no node is active, the last known term stays.
-        term = status["term"] if active == node_name else self._context.term
+        term = (status.term or 0) if active == status.node else self._context.term
         if active in result.view.markers:
             term = result.view.markers[active].term or 0
+        refusal = None
+        if release.refused:
+            refusal = restore_reason(release.refused, status.codes.get("refused", {}))
         return HistoryContext(
-            node=node_name,
+            node=status.node,
             active_node=active,
             term=term,
             # A generation is the number of a release; this is the one in effect on the node.
-            generation=release["effective"],
-            refusal_reason=release["refused"] or None,
-            unfit_reason=status["unfit"] or None,
+            generation=release.effective_generation,
+            refusal_reason=refusal,
+            unfit_reason=find_unfit_reason(result),
         )
 
     def _report_clock_step(self, current: HistoryContext, state: ElectionState) -> Iterator[str]:
@@ -188,7 +201,7 @@ class HistoryRecorder:
     def _report_role_changes(
         self,
         current: HistoryContext,
-        status: dict[str, Any],
+        status: NodeStatus,
         result: CycleResult,
         probe_changes: Iterable[ProbeCreation | ProbeRemoval],
     ) -> Iterator[str]:
@@ -203,7 +216,11 @@ class HistoryRecorder:
         """
         previous = self._context
         node_name = current.node
-        votes = {name: status[name] for name in ("reachable", "needed", "lease_seconds")}
+        votes = {
+            "reachable": status.reachable,
+            "needed": status.majority,
+            "lease_seconds": status.lease_seconds,
+        }
         for change in probe_changes:
             # This node stopped being active.
             if isinstance(change, ProbeRemoval):
@@ -316,7 +333,7 @@ class HistoryRecorder:
         )
 
     def _report_release_and_fitness(
-        self, current: HistoryContext, release: dict[str, Any]
+        self, current: HistoryContext, release: ReleaseStatus
     ) -> Iterator[str]:
         """Yield a history line if the node's release, or its ability to become active, has changed.
 
@@ -331,7 +348,7 @@ class HistoryRecorder:
             request = {}
             # On a node without any history, the release is not the result of a new request.
             if previous.node:
-                request = {"asked": release["asked"], "signed_by": release["signed_by"]}
+                request = {"asked": release.directive, "signed_by": release.signed_by}
             yield format_history_line("release", time.time(), current, request)
         if current.refusal_reason != previous.refusal_reason:
             yield format_history_line("refused", time.time(), current)

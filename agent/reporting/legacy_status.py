@@ -29,7 +29,7 @@ def build_warning_entries(warnings: Sequence[NodeWarning]) -> dict[str, Any]:
     text_by_code = {warning.code: str(warning) for warning in warnings}
     others = [warning for warning in warnings if warning.code not in OVERDUE_CODES.values()]
     return {
-        "warnings": warnings,
+        "warnings": tuple(warnings),
         "warning": "; ".join(map(str, others)),
         "overdue": {task: text_by_code.get(code, "") for task, code in OVERDUE_CODES.items()},
     }

@@ -2,14 +2,14 @@
 
 import json
 import re
-from collections.abc import Mapping
 from datetime import datetime
 from pathlib import Path
 from typing import Any
 
 from agent.protocol.marker import read_page
+from agent.reporting.node_status import NodeStatus, ReleaseStatus
 from agent.util.files import write_atomic
-from agent.util.json_codec import to_json
+from agent.util.node_warning import NodeWarning
 
 ROLE_METRICS_PATTERN = re.compile(
     r"^active_passive_(?:active|role_changes_total) (\d{1,9})$", re.MULTILINE
@@ -47,52 +47,55 @@ def count_role_changes(previous_page: str, *, is_active: bool) -> int:
     return changes if was_active == is_active else changes + 1
 
 
-def format_warning_labels(warning: Mapping[str, Any]) -> str:
+def format_warning_labels(warning: NodeWarning) -> str:
     """Return the labels of a warning's metric. `notify` says whether a person has to act."""
-    return f'{{code="{warning["code"]}",notify="{json.dumps(warning["notify"])}"}}'
+    return f'{{code="{warning.code}",notify="{json.dumps(warning.should_notify)}"}}'
 
 
-def compute_metrics(status: Mapping[str, Any], previous_page: str) -> dict[str, Any]:
+def compute_metrics(
+    status: NodeStatus, release: ReleaseStatus, previous_page: str
+) -> dict[str, Any]:
     """Derive the value of each metric from the content of `status.json`.
 
     A value is a number, or a dictionary of numbers by label or suffix. Times are rounded, so that
     the page rarely has to be rewritten.
     """
-    peers = status["peers"]
     # Collect whom each node votes for, to count the votes for this one.
-    candidates = [peer["votes_for"] for peer in peers.values()]
-    if status["vote"]:
-        candidates.append(status["vote"].get("candidate"))
-    timestamp = datetime.fromisoformat(status["at"].replace("Z", "+00:00")).timestamp()
-    is_active = status["role"] == "active"
-    overdue = status.get("overdue", {})
-    metrics = {
+    candidates = [peer.candidate for peer in status.peers.values()]
+    if status.vote:
+        candidates.append(status.vote.candidate)
+    timestamp = datetime.fromisoformat(status.written_at.replace("Z", "+00:00")).timestamp()
+    is_active = status.role == "active"
+    reachable = status.reachable or []
+    metrics: dict[str, Any] = {
         "active": is_active,
-        "term": status["term"],
-        "votes": candidates.count(status["node"]),
-        "lease_seconds": round(status["lease_seconds"] or 0),
-        "peer_seen": {f'{{peer="{name}"}}': name in status["reachable"] for name in peers},
-        "last_run_timestamp_seconds": timestamp - timestamp % status["period_seconds"],
-        "release": status["release"]["held"],
-        "release_pending": status["release"]["pending"],
-        "unfit": bool(status["unfit"]),
-        "served": not status.get("outage"),
-        "no_failover": is_active and bool(status.get("no_failover")),
-        "updates_failed": status.get("updates_failed", False),
-        "overdue": {f'{{what="{task}"}}': bool(message) for task, message in overdue.items()},
-        "warning": {format_warning_labels(each): 1 for each in to_json(status.get("warnings", []))},
+        "term": status.term or 0,
+        "votes": candidates.count(status.node),
+        "lease_seconds": round(status.lease_seconds or 0),
+        "peer_seen": {f'{{peer="{name}"}}': name in reachable for name in status.peers},
+        "last_run_timestamp_seconds": timestamp - timestamp % status.period_seconds,
+        "release": release.current_generation,
+        "release_pending": release.is_pending,
+        "unfit": bool(status.unfit_reason),
+        "served": not status.outage,
+        "no_failover": is_active and bool(status.no_failover),
+        "updates_failed": status.has_os_update_failed,
+        "overdue": {f'{{what="{task}"}}': bool(text) for task, text in status.overdue.items()},
+        "warning": {format_warning_labels(warning): 1 for warning in status.warnings},
     }
-    if status.get("disk_used_percent") is not None:
-        metrics["disk_used_percent"] = status["disk_used_percent"]
+    if status.disk_used_percent is not None:
+        metrics["disk_used_percent"] = status.disk_used_percent
     metrics["role_changes"] = {"_total": count_role_changes(previous_page, is_active=is_active)}
     return metrics
 
 
-def write_metrics(path: Path, status: Mapping[str, Any]) -> None:
+def write_metrics(path: Path, status: NodeStatus) -> None:
     """Render the node's status as OpenMetrics text, and write it to `path` if it has changed."""
+    if status.release is None:  # No cycle has completed since the boot.
+        return
     previous_page = read_page(path)
     page = ""
-    for name, value in compute_metrics(status, previous_page).items():
+    for name, value in compute_metrics(status, status.release, previous_page).items():
         samples = value if isinstance(value, dict) else {"": value}
         metric_type = "counter" if "_total" in samples else "gauge"
         page += f"# TYPE active_passive_{name} {metric_type}\n"

@@ -67,7 +67,7 @@ class Feature:
         return context
 
     def after_cycle(self, _result: CycleResult, /) -> Mapping[str, Any]:
-        """Process the result of an election cycle, and return entries to add to `status.json`."""
+        """Process a cycle's result, and return fields of `NodeStatus` by JSON key."""
         return {}
 
     def list_warnings(self, _result: CycleResult, /) -> Iterable[NodeWarning]:

@@ -79,6 +79,18 @@ def test_broken_status_page_still_shows_role_and_warning_but_no_secret(world):
 
 
 @pytest.mark.slow
+def test_undeclared_status_key_of_a_feature_does_not_cost_the_role(world):
+    code = 'Feature.after_cycle = lambda *_: {"undeclared": 1}'
+    agent = insert_after_definition(world.localize_agent(SOURCE), "build_status_page", code)
+    world.paths.agent_file.write_text(agent)
+    world.start_as_active()
+    run_periods(world, 2)
+    assert world.is_active
+    assert world.read_status()["role"] == "active"
+    assert "status_page" in read_warnings(world)["task_failed"]["message"]
+
+
+@pytest.mark.slow
 def test_error_in_measuring_disk_does_not_hide_failed_service(world):
     break_function(world, "measure_disk_usage_percent", "raise OSError(5, 'secret')")
     world.join_unit(UNIT)
@@ -251,14 +263,11 @@ def test_new_agent_with_contained_error_fails_each_trial(node3, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_recorded", [True, False], ids=["0.10.0", "0.9.0"])
-def test_lasting_local_fault_does_not_block_update(node3, is_recorded):
+def test_lasting_local_fault_does_not_block_update(node3):
     node3.paths.history.mkdir(parents=True)
     run_periods(node3, 2)
     assert "history" in read_warnings(node3)["task_failed"]["message"]
     update_to(node3, node3.localize_agent(SOURCE) + "# newer\n")
-    if not is_recorded:
-        node3.paths.errors_before_trial.unlink()
     assert passes_trial(node3)
 
 

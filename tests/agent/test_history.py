@@ -121,6 +121,7 @@ def test_history_records_clock_steps_rejected_configs_and_health_changes(world):
     found = {line["event"]: line for line in read_history(world)}
     assert found["clock"]["step_seconds"] == -300
     assert "another" in found["refused"]["refused"]
+    assert found["refused"]["codes"]["refused"]["code"] == "release_refused"
     assert list_reason_codes(found["check"], "unfit") == ["health_unknown"]
 
 
@@ -164,9 +165,8 @@ def test_history_records_every_role_change_within_one_election_round(world):
         loader.CycleView(loader.Observation(loader.read_raw_clock(), now, probe_exists=False)),
         loader.parse_reason("it is passive"),
     )
-    history.record_cycle(
-        world.read_status() | {"role": "passive", "active": ""}, outcome, probe_changes
-    )
+    status = loader.decode_node_status(world.read_status() | {"role": "passive", "active": ""})
+    history.record_cycle(status, outcome, probe_changes)
     assert [(line["active"], line["term"]) for line in read_history(world)[1:]] == [
         ("", context.term),
         ("node1", 99),

@@ -80,7 +80,7 @@ def test_remedy_for_too_many_keys_is_to_retire_them(world):
 
 def test_status_page_is_shortened_to_what_the_command_accepts(world):
     warnings = [loader.NodeWarning("unit_failed", "€" * 5000, "start it")] * 300
-    status = {"role": "active", "warnings": warnings, "jobs": ["backup.service"] * 9000}
+    status = loader.NodeStatus(warnings=warnings, running_jobs=("backup.service",) * 9000)
     loader.write_status_page(world.paths, status)
     assert world.paths.status.stat().st_size <= MAX_RESPONSE_BYTES
     assert json.loads(world.paths.status.read_text())["warnings"][0]["remedy"] == "start it"

@@ -153,7 +153,7 @@ def test_failover_drill_is_refused_without_eligible_standby_node():
     assert choose_drill_target(whole, RELEASE, crash=True) == "node2"
     assert choose_drill_target(one_away, RELEASE, crash=False) == "node3"
     unfit = whole._replace(
-        nodes=tuple(n._replace(unfit_reason="its disk is full") for n in whole.nodes)
+        nodes=tuple(replace(n, unfit_reason="its disk is full") for n in whole.nodes)
     )
     nobody = make_view(node1="passive", node2="passive", node3="passive")
     for refused, crash in ((one_away, True), (unfit, False), (nobody, False)):

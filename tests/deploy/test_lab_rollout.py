@@ -1,5 +1,6 @@
 """Test what `lab up` prints while an application version is rolled out, and when it gives up."""
 
+from dataclasses import replace
 from itertools import count, repeat
 from types import SimpleNamespace
 
@@ -95,7 +96,7 @@ def test_slow_start_of_service_is_no_failure():
 def test_waiting_for_rollout_ends_if_service_has_started_too_slowly_before():
     view = make_view("nobody", application="v1", codes={"reason": {"code": "starting"}})
     reason = {"code": "leaves_role", "cause": {"code": "late_start"}}
-    view = view._replace(nodes=(view.nodes[0], view.nodes[1]._replace(codes={"reason": reason})))
+    view = view._replace(nodes=(view.nodes[0], replace(view.nodes[1], codes={"reason": reason})))
     assert follow_rollout([*repeat(view, 100), make_view(application="v1")], "v1", print) is view
 
 

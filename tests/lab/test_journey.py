@@ -13,6 +13,7 @@ import signal
 import subprocess
 import sys
 import time
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -275,7 +276,7 @@ def list_status_problems(lab):
 
 def omit_kill(node):
     warnings = tuple(warning for warning in node.warnings if warning.code != "stop_killed")
-    return node._replace(warnings=warnings)
+    return replace(node, warnings=warnings)
 
 
 def check_status(journey):

@@ -19,7 +19,13 @@ def build_view(simulation, name):
     result = node.run.cycle_result
     unfit = AGENT.find_unfit_reason(result)
     role = "active" if node.probe else "passive"
-    return NodeView(name, "1", "-", "-", role, result.reason.message)._replace(
+    return NodeView(
+        name,
+        "1",
+        "-",
+        "-",
+        role,
+        result.reason.message,
         age_seconds=0,
         unfit_reason=unfit and unfit.message,
         drained=name in result.context.drained,

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import NamedTuple
 
 from agent.config.service_stop import ServiceStop
@@ -109,7 +110,7 @@ def fetch_view_over_ssh(survey: NodeSurvey, node: NodeView, *, needs_login: bool
     except NodeAccessError as error:
         if needs_login:
             raise
-        return node._replace(reason=str(error))
+        return replace(node, reason=str(error))
 
 
 def explain_lost_node(survey: NodeSurvey, nodes: Iterable[NodeView]) -> StartFailure | None:

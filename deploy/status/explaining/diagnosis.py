@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from deploy.status.explaining.contact_problems import SYSTEM_DISK_CODES, find_contact_problems
 from deploy.status.explaining.differing_units import find_differing_units
@@ -55,7 +56,7 @@ def _find_problems_of_full_lab(
 
 def _omit_disk_space_warnings(node: NodeView) -> NodeView:
     warnings = tuple(warning for warning in node.warnings if warning.code not in DISK_SPACE_CODES)
-    return node._replace(warnings=warnings)
+    return replace(node, warnings=warnings)
 
 
 def _find_node_problems(cluster: ClusterEndpoints, nodes: Sequence[NodeView]) -> list[Problem]:

@@ -5,6 +5,7 @@ other one, such as `undrain`, would undo only a part of it.
 """
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from agent.config.service_stop import ServiceStop
 from agent.service.systemd import DISK_UNIT, omit_service_check
@@ -156,7 +157,7 @@ def omit_effects_of_stop(nodes: Sequence[NodeView]) -> list[NodeView]:
     is_stopped = is_service_stopped(nodes)
     if find_reported_version_choice(nodes, stop):
         # The remedy for the stop says how the rollout stands, without blaming either version.
-        nodes = [node._replace(rollout_message=None) for node in nodes]
+        nodes = [replace(node, rollout_message=None) for node in nodes]
     return [
         _omit_effects_on_node(node, stop, is_stopped=is_stopped)
         if is_stopped or stop.affects(node.node)
@@ -167,7 +168,7 @@ def omit_effects_of_stop(nodes: Sequence[NodeView]) -> list[NodeView]:
 
 def _omit_effects_on_node(node: NodeView, stop: ServiceStop, *, is_stopped: bool) -> NodeView:
     """Return the status of a node that awaits `start`, without the effects of the stop."""
-    node = node._replace(stop=stop)
+    node = replace(node, stop=stop)
     warnings = [warning for warning in node.warnings if warning.code not in JOB_WARNING_CODES]
     if node.has_data_of_stop and not is_stopped:
         # `start` has lifted this node's hold, so its failures are news.
@@ -178,9 +179,9 @@ def _omit_effects_on_node(node: NodeView, stop: ServiceStop, *, is_stopped: bool
         ]
     else:
         warnings = [warning for warning in warnings if warning.code not in HOLD_WARNING_CODES]
-        node = node._replace(codes={**node.codes, "reason": {"code": node.reason_code}})
+        node = replace(node, codes={**node.codes, "reason": {"code": node.reason_code}})
     if node.get_reason_fields("application_due").get("code") == "application_waits":
-        node = node._replace(rollout_message=None)
+        node = replace(node, rollout_message=None)
     if node.get_reason_fields("updates").get("code") == "updates_wait":
-        node = node._replace(os_update_message=None)
-    return node._replace(drained=False, no_failover=None, warnings=tuple(warnings))
+        node = replace(node, os_update_message=None)
+    return replace(node, drained=False, no_failover=None, warnings=tuple(warnings))

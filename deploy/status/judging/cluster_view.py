@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
+from dataclasses import replace
 from enum import Enum
 from http import HTTPStatus
 from typing import Annotated, NamedTuple
@@ -109,7 +110,7 @@ def fetch_cluster_view(
         if cluster.load_balancer_stats:
             backend_health = parse_haproxy_stats(fetch_url(cluster.load_balancer_stats))
     nodes = tuple(
-        build_node_view(node, probe, status)._replace(health_check=backend_health.get(node.name))
+        replace(build_node_view(node, probe, status), health_check=backend_health.get(node.name))
         for node, probe, status in zip(cluster.nodes, probes, statuses, strict=True)
     )
     if frontend:
@@ -119,7 +120,7 @@ def fetch_cluster_view(
     view = build_cluster_view(cluster, nodes, balancer)
     return view._replace(
         nodes=tuple(
-            node._replace(reason=node.reason + describe_peer_reports(node, nodes)) for node in nodes
+            replace(node, reason=node.reason + describe_peer_reports(node, nodes)) for node in nodes
         ),
         demo_writes=parse_demo_writes(collector.result()) if collector else None,
     )
