@@ -17,6 +17,8 @@ from agent.util.files import read_required_text
 from agent.util.string_enum import StringEnum
 
 SettingValue = TypeVar("SettingValue")
+DEFAULT_PLANNED_STOP_SECONDS = 60
+DEFAULT_FAILURE_STOP_SECONDS = 10  # A hung service uses all of this time, while clients wait.
 SINGLE_LINE_PATTERN = r"[^\x00-\x1f\x7f]*"
 # Text that was copied from a web page may have no-break or zero-width spaces.
 CONF_BLANKS = " \t\r\f\v\xa0\u2007\u2009\u200b\u202f\u2060\u3000\ufeff"
@@ -46,7 +48,8 @@ def define_setting(
     """Return a dataclass field that carries a setting's whole declaration.
 
     `allowed` is a range of numbers, a tuple of choices or a regular expression. `hint` describes
-    the allowed values in error messages, and is generated for ranges and choices.
+    the allowed values in error messages, and is generated for ranges and choices. A number has
+    the default None if omitting it means something that no value can express.
     """
     if isinstance(default, bool):
         allowed = ("true", "false")
@@ -56,7 +59,8 @@ def define_setting(
         hint = " or ".join(allowed)
     hint = hint or "one line of text"
     metadata = {"about": help_text, "allowed": allowed, "use": hint, "delivery": delivery}
-    return field(default=default, metadata=metadata)
+    value_type = int if default is None else type(default)
+    return field(default=default, metadata={**metadata, "type": value_type})
 
 
 @dataclass(frozen=True)
@@ -88,9 +92,11 @@ class SharedSettings:
     start_seconds: int = define_setting(
         60, "How long your service may take to start.", range(1, 3601), delivery=Delivery.ROLLOUT
     )
-    stop_seconds: int = define_setting(
-        10,
-        "How long your service may take to stop in a planned move.",
+    stop_seconds: int | None = define_setting(
+        None,
+        "How long your service may take to stop. By default, it has"
+        f" {DEFAULT_PLANNED_STOP_SECONDS} s in a planned move, and"
+        f" {DEFAULT_FAILURE_STOP_SECONDS} s after a failure.",
         range(1, 61),
         delivery=Delivery.ROLLOUT,
     )
@@ -121,6 +127,16 @@ class SharedSettings:
         delivery=Delivery.ROLLOUT,
     )
 
+    @property
+    def planned_stop_seconds(self) -> int:
+        """How long the service may take to stop in a planned move."""
+        return self.stop_seconds or DEFAULT_PLANNED_STOP_SECONDS
+
+    @property
+    def failure_stop_seconds(self) -> int:
+        """How long the service may take to stop when it or its node has failed."""
+        return self.stop_seconds or DEFAULT_FAILURE_STOP_SECONDS
+
 
 @dataclass(frozen=True)
 class AgentSettings(SharedSettings):
@@ -148,6 +164,8 @@ def list_shared_settings(*deliveries: Delivery) -> tuple[str, ...]:
 
 def format_setting_value(value: object) -> str:
     """Format a setting's value as it is written in `loader.conf` and in `--help`."""
+    if value is None:
+        return ""
     if isinstance(value, tuple):
         return ", ".join(value)
     if isinstance(value, bool):
@@ -170,10 +188,10 @@ def is_allowed_text(setting: "Field[Any]", text: str) -> bool:
 def find_setting_error(values: Mapping[str, Any]) -> str | None:
     """Return what is wrong with a release's settings, or None. Unknown settings are ignored."""
     for name, setting in SHARED_SETTING_FIELDS.items():
-        value = values.get(name, setting.default)
-        if value is setting.default:
+        if name not in values:
             continue
-        has_right_type = type(value) is type(setting.default)
+        value = values[name]
+        has_right_type = type(value) is setting.metadata["type"]
         if not has_right_type or not is_allowed_text(setting, format_setting_value(value)):
             return f"{name} must be {setting.metadata['use']}"
     return None

@@ -59,7 +59,8 @@ class Timing(NamedTuple):
     max_marker_age_seconds: float  # A peer that acknowledges nothing newer counts as absent.
     request_timeout_seconds: float  # The limit for one request, and for the first poll's wait.
     connect_timeout_seconds: float  # The limit for the first request to a peer; no poll awaits it.
-    stop_seconds: float  # The time allowed for a planned stop, or 0 if there is no service.
+    stop_seconds: float  # The time allowed for a stop after a failure, or 0 without a service.
+    planned_stop_seconds: float  # The same for a planned move. It is never shorter.
     kill_seconds: float  # The time allowed for killing the service when the lease runs out.
 
     @property
@@ -147,12 +148,14 @@ def derive_timing(
     look_seconds: float,
     pause_seconds: float,
     stop_seconds: float = 0,
+    planned_stop_seconds: float = 0,
 ) -> Timing:
     """Validate the operator's timing settings, and return all durations of the election protocol.
 
     The agent works in periods of `period_seconds`, and starts an election cycle every
     `look_seconds`. `pause_seconds` is the longest VM pause to tolerate. `stop_seconds` is the time
-    that the service gets to stop, or 0 if there is no service.
+    that the service gets to stop, or 0 if there is no service. A planned move gives it
+    `planned_stop_seconds` instead, if that is longer.
 
     A vote is a promise to vote for no other node. The winner's lease must end before that promise
     does, and the winner stops serving a margin before its lease ends. Section 2 of docs/protocol.md
@@ -186,6 +189,7 @@ def derive_timing(
         request_timeout_seconds=timeout_seconds,
         connect_timeout_seconds=min(3.0, max(0.3, 0.075 * look_seconds)),
         stop_seconds=stop_seconds,
+        planned_stop_seconds=max(stop_seconds, planned_stop_seconds),
         kill_seconds=kill_seconds,
     )
 

@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, NamedTuple
 
+from agent.config.settings import SharedSettings
 from agent.reporting.history import record_history_event
 from agent.reporting.legacy_status import build_killed_stop_entry
 from agent.rules.effects import CycleResult
@@ -43,20 +44,28 @@ class KilledStop(NamedTuple):
         return Reason("stop_killed", self.message, unit=self.first_unit)
 
 
-def describe_exceeded_limit(limit: str, stop_seconds: float) -> str:
+def describe_exceeded_limit(limit: str, settings: SharedSettings) -> str:
     """Return why a unit was killed, given the limit that stop.sh names."""
     if limit == "lease":
         return "the node was cut off or stalled, and had to make way for another node at once"
     if limit == "TimeoutStopSec":
         return "the stop took longer than the unit's own TimeoutStopSec="
-    return f"the stop took longer than `stop_seconds` ({stop_seconds:g} s)"
+    kind, _, seconds = limit.partition(" ")
+    if kind == "planned" and seconds != str(settings.planned_stop_seconds):
+        return f"the stop took longer than the {seconds} s that Azure's scheduled event left for it"
+    if kind == "planned" or settings.stop_seconds:
+        return f"the stop took longer than `stop_seconds` ({settings.planned_stop_seconds} s)"
+    return (
+        "the stop took longer than the default of `stop_seconds` after a failure"
+        f" ({settings.failure_stop_seconds} s)"
+    )
 
 
-def parse_killed_stop(text: str, killed_at: int, stop_seconds: float) -> KilledStop | None:
+def parse_killed_stop(text: str, killed_at: int, settings: SharedSettings) -> KilledStop | None:
     """Return a report on the units that were killed while stopping, or None if there were none.
 
     stop.sh writes `text`. Each line has a unit and the time limit that the unit exceeded, for
-    example "mysql.service stop_seconds".
+    example "mysql.service stop_seconds", or "mysql.service planned 60" in a planned move.
     """
     limit_by_unit: dict[str, str] = {}
     for line in text.splitlines():
@@ -78,7 +87,7 @@ def parse_killed_stop(text: str, killed_at: int, stop_seconds: float) -> KilledS
         verb = "was" if len(units) == 1 else "were"
         sentences.append(
             f"{', '.join(units)} {verb} killed at {format_utc(killed_at)} and may have lost data:"
-            f" {describe_exceeded_limit(limit, stop_seconds)}"
+            f" {describe_exceeded_limit(limit, settings)}"
         )
     first_unit, *other_units = limit_by_unit
     return KilledStop(killed_at, "; ".join(sentences), first_unit, tuple(other_units))
@@ -125,7 +134,7 @@ class KilledStopFeature(Feature):
         """Turn stop.sh's list of killed units into a saved report. Raises `OSError`."""
         killed_at = int(self.paths.overrun_units.stat().st_mtime)
         text = read_optional_text(self.paths.overrun_units) or ""
-        report = parse_killed_stop(text, killed_at, self.settings.stop_seconds)
+        report = parse_killed_stop(text, killed_at, self.settings)
         if report:
             if report != self.saved.value:
                 self.saved.value = report  # Operators must learn of it even if the disk is full.

@@ -5,6 +5,7 @@ import logging
 import math
 import time
 from collections.abc import Mapping
+from email.utils import parsedate_to_datetime
 from typing import Annotated, Any, NamedTuple
 
 import requests
@@ -28,6 +29,8 @@ SCHEDULED_EVENTS_PATH = "scheduledevents?api-version=2020-07-01"
 DISRUPTIVE_EVENT_TYPES = ("Freeze", "Reboot", "Redeploy", "Preempt", "Terminate")
 ACTIVE_EVENT_POLL_SECONDS = 5
 """How often the active node asks at most. Azure may announce an event only 30 s ahead."""
+EVENT_MARGIN_SECONDS = 5
+"""The service must have stopped this long before an event, so that the node can hand over."""
 
 
 class ScheduledEvent(NamedTuple):
@@ -42,6 +45,16 @@ class ScheduledEvent(NamedTuple):
     Resources: Annotated[list[str], "Resources"]
     # A duration of 0 means that nothing is interrupted.
     DurationInSeconds: Annotated[Any, "DurationInSeconds"] = None
+    # The earliest start, such as "Mon, 21 Sep 2026 14:28:20 GMT". It is empty after the start.
+    NotBefore: Annotated[Any, "NotBefore"] = ""
+
+    @property
+    def notice_seconds(self) -> float:
+        """How soon the event may start, or 0 if that is unknown."""
+        try:
+            return parsedate_to_datetime(str(self.NotBefore)).timestamp() - time.time()
+        except (ValueError, OverflowError):
+            return 0
 
 
 def fetch_scheduled_events(session: requests.Session) -> list[ScheduledEvent]:
@@ -140,12 +153,26 @@ class ScheduledEventsFeature(Feature):
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
         """Lower this node's election rank while Azure has an event scheduled for its VM."""
         self.collect_events(0)
-        if context.problems.avoid_reason or not self.event_types:
+        if not self.event_types:
+            return context
+        context = self.shorten_planned_stop(context)
+        if context.problems.avoid_reason:
             return context
         # `is_vm_interruption_due` knows this code, so the handover does not wait for running jobs.
         message = f"Azure has scheduled a {self.event_types} event for the VM"
         reason = Reason("azure_event", message, event=self.event_types)
         return context._replace(problems=context.problems._replace(avoid_reason=reason))
+
+    def shorten_planned_stop(self, context: ClusterContext) -> ClusterContext:
+        """Return the context in which a planned stop ends before the VM is interrupted.
+
+        A service that is frozen in the middle of its stop would go on beside its successor.
+        """
+        timing = context.timing
+        notice_seconds = min((event.notice_seconds for event in self.events), default=0)
+        seconds = min(timing.planned_stop_seconds, notice_seconds - EVENT_MARGIN_SECONDS)
+        timing = timing._replace(planned_stop_seconds=max(timing.stop_seconds, int(seconds)))
+        return context._replace(timing=timing)
 
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
         """Let Azure start its scheduled maintenance of this VM once the cluster can spare the node.

@@ -6,13 +6,14 @@ them at once, and waits for a limited time. A failback is never urgent, so it le
 until no job runs or is about to be due.
 """
 
+from agent.config.timing import Timing
 from agent.protocol.context import ClusterContext
 from agent.protocol.rank import Tier
 from agent.protocol.state import ElectionState, JobWait, RolePhase
 from agent.rules.job_tracking import advance_due_times
 from agent.rules.observation import CycleView, Observation
 from agent.rules.ranking import is_handover_urgent, is_vm_interruption_due
-from agent.service.status import ServiceState
+from agent.service.status import ServiceState, TimerDeadline
 
 MAX_JOB_WAIT_SECONDS = 3600.0
 """After this time, a requested move interrupts the running jobs, and a failback warns."""
@@ -21,7 +22,10 @@ JOB_WAIT_GRACE_SECONDS = 30.0
 """A wait outlasts its successor by this time, so that a brief absence does not restart it."""
 
 TIMER_HANDOVER_SECONDS = 20.0
-"""Besides `stop_seconds`, a handover may take this long until the successor's timers run."""
+"""Besides the stop, a handover may take this long until the successor's timers run."""
+
+FREQUENT_TIMER_SECONDS = 600.0
+"""A timer is frequent if its next run is due within this time after its last one."""
 
 
 def update_job_wait(
@@ -67,12 +71,27 @@ def update_failback_wait(
     if service.state == ServiceState.UNKNOWN:
         return wait._replace(is_closed=False)
     due_times = advance_due_times(context.service.job_schedule.due_times, service.timer_deadlines)
-    resumed_at = observation.wall_seconds + context.timing.stop_seconds + TIMER_HANDOVER_SECONDS
-    return wait._replace(
-        jobs=service.running_jobs,
-        due_timers=tuple(timer for timer, due_at in due_times.items() if due_at < resumed_at),
-        is_closed=not service.armed_triggers,
+    now = observation.wall_seconds
+    due_timers = tuple(
+        deadline.timer
+        for deadline in service.timer_deadlines
+        if (due_at := due_times.get(deadline.timer)) is not None
+        and due_at < now + compute_gap_seconds(context.timing, deadline, due_at)
     )
+    return wait._replace(
+        jobs=service.running_jobs, due_timers=due_timers, is_closed=not service.armed_triggers
+    )
+
+
+def compute_gap_seconds(timing: Timing, deadline: TimerDeadline, due_at: int) -> float:
+    """Return how long before a timer's next run a failback must begin.
+
+    The longest stop may never fit between two runs of a frequent timer. A failback then counts on
+    a shorter stop, because it would otherwise wait for ever.
+    """
+    if deadline.has_fired and due_at - deadline.triggered_at <= FREQUENT_TIMER_SECONDS:
+        return timing.stop_seconds + TIMER_HANDOVER_SECONDS
+    return timing.planned_stop_seconds + TIMER_HANDOVER_SECONDS
 
 
 def update_requested_wait(

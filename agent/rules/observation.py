@@ -26,6 +26,7 @@ class Observation(NamedTuple):
     service: ServiceStatus = ServiceStatus()  # This is the status as of the last poll.
     frozen_disk_term: str = ""  # The term whose lease expired while the disk was frozen, if any.
     systemd_fault: Reason | None = None  # How systemd is to blame if the lease ends now.
+    planned_stop_seconds: float | None = None  # The limit of the current stop, if that is planned.
 
 
 class CycleView(NamedTuple):

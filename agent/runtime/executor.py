@@ -40,6 +40,8 @@ from agent.runtime.keeper import (
     ensure_keeper,
     is_lease_revoked,
     is_lease_valid,
+    read_planned_stop_seconds,
+    record_planned_stop,
     write_lease_deadlines,
     write_probe_expiry,
 )
@@ -116,6 +118,9 @@ class EffectExecutor:
         # is safe.
         wall_seconds = time.time()
         now = read_raw_clock()
+        planned_stop_seconds = None
+        if self.role == RolePhase.STOPPING:
+            planned_stop_seconds = read_planned_stop_seconds(self.paths, self.term)
         return Observation(
             now,
             wall_seconds,
@@ -123,6 +128,7 @@ class EffectExecutor:
             frozen_disk_term=read_frozen_disk_term(self.paths),
             service=self.service.status,
             systemd_fault=self._find_systemd_fault(now),
+            planned_stop_seconds=planned_stop_seconds,
         )
 
     def _find_systemd_fault(self, now: float) -> Reason | None:
@@ -193,8 +199,8 @@ class EffectExecutor:
         match effect:
             case PollPeers(wait_for, is_first):
                 return EffectResult(responses=self.poll_peers(wait_for, is_first))
-            case Demote(reason):
-                return EffectResult(succeeded=self.demote(reason))
+            case Demote(reason, planned_stop_seconds):
+                return EffectResult(succeeded=self.demote(reason, planned_stop_seconds))
             case RenewLease(fence_at, probe_expires_at, create_probe):
                 renew = self.promote if create_probe else self.renew_lease
                 return EffectResult(succeeded=renew(fence_at, probe_expires_at))
@@ -227,13 +233,15 @@ class EffectExecutor:
             case ResumeTriggers(units):
                 self.service.resume_triggers(units)
 
-    def demote(self, reason: Reason | None) -> bool:
+    def demote(self, reason: Reason | None, planned_stop_seconds: float | None = None) -> bool:
         """Make this node passive, and return whether the load balancer's probe file is gone.
 
         `reason` is recorded in the history. It is None if the node was not active and only cleans
-        up.
+        up. In a planned move, the service has `planned_stop_seconds` to stop.
         """
         self.service.invalidate_status()
+        if planned_stop_seconds:
+            record_planned_stop(self.paths, self.term, planned_stop_seconds)
         if reason:
             removed_at = time.time() if self.paths.probe.exists() else None
             self.probe_changes.append(ProbeRemoval(removed_at, reason))

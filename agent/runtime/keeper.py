@@ -15,7 +15,7 @@ from agent.service.status import INACTIVE_STATES, ServiceState
 from agent.service.systemd import STOP_UNIT
 from agent.update.embedded_files import EMBEDDED_FILES
 from agent.util.clocks import read_boot_clock, read_raw_clock
-from agent.util.files import read_optional_text, remove_path, write_atomic
+from agent.util.files import read_optional_text, remove_path, try_write_atomic, write_atomic
 from agent.util.paths import Paths
 from agent.util.systemctl import SYSTEMD_COMMAND_TIMEOUT_SECONDS, run_systemd_command
 
@@ -27,6 +27,7 @@ KEEPER_UNIT_PROPERTIES = (
     "OOMScoreAdjust=-1000",
     "TimeoutStopSec=90",
 )
+PLANNED_STOP_FILE = "planned"
 KILL_LATENCY_SECONDS = 0.5  # A killed process may take this long to disappear.
 APACHE_TIME_FORMAT = "%Y%m%d%H%M%S"  # Apache compares the lease's end with its clock in this form.
 
@@ -44,6 +45,21 @@ def write_lease_deadlines(
     stop_at = read_boot_clock() + until_seconds - read_raw_clock()
     kill_at = stop_at + kill_seconds - KILL_LATENCY_SECONDS
     write_atomic(paths.lease, f"{term} {int(stop_at * 100)} {int(kill_at * 100)}\n")
+
+
+def record_planned_stop(paths: Paths, term: int, stop_seconds: float) -> None:
+    """Tell stop.sh that a term ends in a planned move, and how long the service may take to stop.
+
+    A failure to write must not prevent the demotion, which then has the usual limit.
+    """
+    try_write_atomic(paths.runtime_dir / PLANNED_STOP_FILE, f"{term} {stop_seconds:g}\n")
+
+
+def read_planned_stop_seconds(paths: Paths, term: int) -> int | None:
+    """Return the service's time to stop if a term ends in a planned move, or else None."""
+    text = read_optional_text(paths.runtime_dir / PLANNED_STOP_FILE) or ""
+    match = re.fullmatch(rf"{term} ([0-9]{{1,2}})\n", text)
+    return int(match[1]) if match else None
 
 
 def is_process_running(pid: str) -> bool:

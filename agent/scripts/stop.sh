@@ -21,6 +21,7 @@
 #     stops          The file `starts`, renamed. It exists until the units have stopped.
 #     kills          The names of the units to kill. It is written before `starts` (agent/service/kill_list.py).
 #     groups         The cgroups in which the units ran at the agent's last query, one per line.
+#     planned        The last term that ended in a planned move, and the stop timeout that replaces the one in `stops`.
 #     leaving        Exists during a shutdown (handover.service).
 #     frozen         The term whose probe could not be removed because the file system was frozen.
 #     killed         The units that failed while they were being stopped. See generator.sh.
@@ -170,7 +171,7 @@ kill_and_record_cgroups() {
     populated_names=
     limit=lease
     if [ "$kill_at_cs" = "$stop_deadline_cs" ]; then
-        limit=stop_seconds
+        limit=$stop_limit
     fi
     find_cgroups
     for cgroup in $cgroups; do
@@ -284,6 +285,12 @@ if [ -e starts ]; then
 fi
 mv -f starts stops
 read -r stop_seconds _ < stops || stop_seconds=10 # The first line belongs to the latest term.
+stop_limit=stop_seconds
+if read -r planned_term planned_seconds < planned && read -r lease_term _ < lease &&
+    [ "$planned_term" = "$lease_term" ]; then
+    stop_seconds=$planned_seconds
+    stop_limit="planned $planned_seconds"
+fi
 read_recorded_cgroups # This must come first, because systemd forgets the cgroup of a unit that has stopped.
 read_clock
 stop_deadline_cs=$((now_cs + stop_seconds * 100 - kill_delay_cs))

@@ -4,6 +4,7 @@ import contextlib
 import re
 from collections.abc import Iterator
 
+from agent.config.settings import MAX_STOP_SECONDS
 from agent.service.records import known_units
 from agent.service.show_output import parse_systemd_timespan
 from agent.service.systemd import DISK_UNIT
@@ -35,6 +36,9 @@ def query_operator_stop_timeout(unit: str) -> str:
 
 def describe_long_stop_timeouts(paths: Paths, stop_seconds: float) -> Iterator[str]:
     """Yield a warning for each unit whose operator has set a stop timeout above `stop_seconds`."""
+    remedy = "If the unit needs longer, raise `stop_seconds`."
+    if stop_seconds >= MAX_STOP_SECONDS:
+        remedy = "`stop_seconds` allows no more, so make sure that the unit stops within that time."
     for unit in known_units(paths):
         # The disk's unit is never killed.
         if unit == DISK_UNIT or not unit.endswith(".service"):
@@ -43,6 +47,6 @@ def describe_long_stop_timeouts(paths: Paths, stop_seconds: float) -> Iterator[s
         if parse_systemd_timespan(timeout) > stop_seconds:
             yield (
                 f"{unit} has a stop timeout of {timeout}, but a switchover kills the unit after"
-                f" {stop_seconds:g} s. If the unit needs longer, raise `stop_seconds`. Otherwise"
-                f" set TimeoutStopSec={stop_seconds:g}."
+                f" {stop_seconds:g} s. {remedy} If the time is enough, set"
+                f" TimeoutStopSec={stop_seconds:g}."
             )

@@ -84,7 +84,7 @@ def make_setting_option(name: str) -> Callable[[CommandT], CommandT]:
 
     return click.option(
         f"--{name.replace('_', '-')}",
-        type=str if is_list else type(field.default),
+        type=str if is_list else field.metadata["type"],
         multiple=is_list,
         default=None,
         metavar=metavar,

@@ -159,7 +159,7 @@ def describe_worst_case_times(plan: Plan) -> Iterator[tuple[str, str]]:
     settings = plan.settings
     base_timing = (settings.period_seconds, settings.look_seconds, settings.pause_seconds)
     timing_without_service = derive_timing(*base_timing)
-    timing_with_service = derive_timing(*base_timing, settings.stop_seconds)
+    timing_with_service = derive_timing(*base_timing, settings.failure_stop_seconds)
 
     failover_seconds = compute_max_failover_seconds(timing_without_service)
     yield "until failover, without a service", f"{failover_seconds:.1f} s"

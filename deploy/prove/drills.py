@@ -58,7 +58,7 @@ def derive_cluster_timing(settings: Settings) -> Timing:
         settings.period_seconds,
         settings.look_seconds,
         settings.pause_seconds,
-        settings.stop_seconds,
+        settings.failure_stop_seconds,
     )
 
 

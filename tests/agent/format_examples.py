@@ -268,6 +268,7 @@ SCHEDULED_EVENT = loader.ScheduledEvent(
     EventStatus="Scheduled",
     Resources=["machine1", "machine2"],
     DurationInSeconds=9,
+    NotBefore="Mon, 21 Sep 2026 14:28:20 GMT",
 )
 
 SETTINGS = loader.AgentSettings(

@@ -205,8 +205,8 @@ def test_check_command_accepts_unit_that_is_enabled_under_an_alias(
         ("TimeoutStopSec=0", "infinity", "infinity"),
         ("TimeoutSec=900", "15min", "15min"),
         ("TimeoutStopSec=90", "1min 30s", "1min 30s"),
-        ("TimeoutStopSec=10.5", "10.500000s", "10.500000s"),
-        ("TimeoutStopSec=10", "10s", None),
+        ("TimeoutStopSec=60.5", "1min 500ms", "1min 500ms"),
+        ("TimeoutStopSec=60", "1min", None),
         ("TimeoutStopSec=500ms", "500ms", None),
         ("TimeoutStartSec=900", "1min 30s", None),  # This is systemd's default.
     ],
@@ -222,7 +222,8 @@ def test_check_command_warns_if_unit_stop_timeout_exceeds_cluster_limit(
     warnings = [line for line in result.journal.splitlines() if "stop_seconds" in line]
     assert len(warnings) == bool(requested)
     for warning in warnings:
-        assert_names(warning, "redis.service", requested, "10 s")
+        assert_names(warning, "redis.service", requested, "60 s")
+        assert "raise" not in warning  # 60 is the highest value.
 
 
 @pytest.mark.parametrize(("drop_in", "is_reported"), [("Nice=1", False), ("TimeoutSec=0", True)])

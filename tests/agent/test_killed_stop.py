@@ -17,6 +17,7 @@ from tests.agent.support.notifications import (
 from tests.support.http_server import CLOSES, NOT_FOUND
 from tests.support.messages import assert_names
 
+DEFAULTS = loader.AgentSettings()
 KILLED_REDIS = "active.slice stop_seconds\nredis.service stop_seconds\nredis.service lease\n"
 
 
@@ -34,7 +35,7 @@ def report_kill(node, text=KILLED_REDIS):
     now = int(loader.time.time())
     node.paths.overrun_units.write_text(text)
     os.utime(node.paths.overrun_units, (now, now))
-    message = loader.parse_killed_stop(text, now, 10).message
+    message = loader.parse_killed_stop(text, now, DEFAULTS).message
     assert_names(message, "redis.service", loader.format_utc(now), "10 s", "`stop_seconds`")
     assert "raise" not in message.lower()  # No timeout is long enough for a server that hangs.
     return message
@@ -138,7 +139,12 @@ def test_webhook_hears_of_each_unit_once_per_outage_and_history_of_each_kill(nod
     ("text", "parts"),
     [
         ("a.service stop_seconds\nb.service stop_seconds\n", ["a.service, b.service", "10 s"]),
-        ("active.slice lease\n", ["active.slice", loader.describe_exceeded_limit("lease", 10)]),
+        ("a.service planned 60\n", ["a.service", "`stop_seconds` (60 s)"]),
+        ("a.service planned 25\n", ["a.service", "25 s", "Azure"]),
+        (
+            "active.slice lease\n",
+            ["active.slice", loader.describe_exceeded_limit("lease", DEFAULTS)],
+        ),
         (
             "a.service stop_seconds\nb.service TimeoutStopSec\n",
             ["(10 s); b.service", "TimeoutStopSec="],
@@ -146,14 +152,14 @@ def test_webhook_hears_of_each_unit_once_per_outage_and_history_of_each_kill(nod
     ],
 )
 def test_warning_names_stop_timeout_that_each_killed_unit_exceeded(text, parts):
-    assert_names(loader.parse_killed_stop(text, 0, 10).message, *parts)
+    assert_names(loader.parse_killed_stop(text, 0, DEFAULTS).message, *parts)
 
 
 def test_killed_check_is_no_loss_of_data():
     text = "service-check.service lease\nactive.slice lease\n"
-    assert loader.parse_killed_stop(text, 0, 10) is None
+    assert loader.parse_killed_stop(text, 0, DEFAULTS) is None
 
 
 @pytest.mark.parametrize("text", ["", "\n \n", "\0\0"])
 def test_empty_or_corrupt_list_of_killed_units_gives_no_warning(text):
-    assert loader.parse_killed_stop(text, 0, 10) is None
+    assert loader.parse_killed_stop(text, 0, DEFAULTS) is None

@@ -143,7 +143,7 @@ def make_events_response(*entries):
 
 
 FREEZE = loader.ScheduledEvent(
-    make_event()["EventId"], "Freeze", "Scheduled", ["Node1", "node2"], 5
+    make_event()["EventId"], "Freeze", "Scheduled", ["Node1", "node2"], 5, make_event()["NotBefore"]
 )
 VALID_EVENTS = {
     "none": (make_events_response(), ()),
@@ -151,7 +151,7 @@ VALID_EVENTS = {
     "one": (make_events_response(make_event()), (FREEZE,)),
     "started": (
         make_events_response(make_event(EventStatus="Started", NotBefore="")),
-        (FREEZE._replace(EventStatus="Started"),),
+        (FREEZE._replace(EventStatus="Started", NotBefore=""),),
     ),
     "without a duration": (
         make_events_response(make_event(DurationInSeconds=None)),

@@ -3,6 +3,7 @@
 import json
 import re
 from dataclasses import replace
+from email.utils import formatdate
 from itertools import pairwise
 
 import pytest
@@ -64,6 +65,24 @@ def test_azure_maintenance_event_is_approved_after_handover(world):
     world.announce_events()
     world.run()
     assert world.is_active
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("notice_seconds", "shortest", "longest"), [(900, 60, 60), (45, 20, 40), (5, 10, 10)]
+)
+def test_service_must_stop_before_azure_interrupts_the_vm(
+    open_node, notice_seconds, shortest, longest
+):
+    world = open_node()
+    world.join_unit("writer.service", "active")
+    world.start_as_active()
+    set_peer_taking_over(world, "node2")
+    not_before = formatdate(loader.time.time() + notice_seconds, usegmt=True)
+    world.announce_events("Freeze", NotBefore=not_before)
+    assert_handed_over(world, world.run(), "Freeze")
+    _, seconds = (world.paths.runtime_dir / "planned").read_text().split()
+    assert shortest <= int(seconds) <= longest
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ from tests.docs.support.settings_file import load_settings_text
 
 TEMPLATE = read_document("docs/cluster.toml")
 UNCOMMENTED_TEMPLATE, SERVICE_KEYS = re.sub(r"(?m)^#(?=\w+ = )", "", TEMPLATE).split("#[service]")
-INTEGER_SETTINGS = [name for name, field in SETTING_FIELDS.items() if type(field.default) is int]
+INTEGER_SETTINGS = [name for name, field in SETTING_FIELDS.items() if field.metadata["type"] is int]
 
 
 def find_setting_paragraph(name):
@@ -34,7 +34,7 @@ def test_template_lists_every_setting_with_its_default(tmp_path):
     defaults = {
         name: field.default
         for name, field in SETTING_FIELDS.items()
-        if field.default not in ("", ())
+        if field.default not in ("", (), None)
     }
     assert {name: getattr(settings, name) for name in defaults} == defaults
 

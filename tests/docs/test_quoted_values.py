@@ -9,7 +9,7 @@ def format_failover_time(pause_seconds):
     """Format the worst-case failover time of a default cluster that runs a service."""
     defaults = Settings()
     timing = loader.derive_timing(
-        defaults.period_seconds, defaults.look_seconds, pause_seconds, defaults.stop_seconds
+        defaults.period_seconds, defaults.look_seconds, pause_seconds, defaults.failure_stop_seconds
     )
     return f"{loader.compute_max_failover_seconds(timing):.1f} s"
 

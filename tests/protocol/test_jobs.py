@@ -11,7 +11,9 @@ from tests.protocol.support.clusters import AGENT, DEFAULT_PACE, seeds
 from tests.protocol.support.mutations import FAILBACK_WAIT
 from tests.support.contexts import with_status
 
-SERVICE = replace(DEFAULT_PACE, pause_seconds=5, stop_seconds=10, apache_refuses=False)
+SERVICE = replace(
+    DEFAULT_PACE, pause_seconds=5, stop_seconds=10, planned_stop_seconds=60, apache_refuses=False
+)
 
 
 def start_cluster(seed=1, agent=AGENT):

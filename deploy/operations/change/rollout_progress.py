@@ -229,7 +229,7 @@ class RolloutMonitor:
             return True  # The nodes may be unable even to report a failure.
         limit_seconds = MAX_OUTAGE_SECONDS
         if self.failback_due_at:
-            limit_seconds += max((node.start_seconds or 0 for node in view.nodes), default=0)
+            limit_seconds += view.max_move_seconds
         if self.is_on_all_nodes and self.measure_outage_seconds() > limit_seconds:
             return True
         lagging_nodes = find_lagging_nodes(view, release.generation)

@@ -17,6 +17,7 @@ from http import HTTPStatus
 from typing import Annotated, NamedTuple
 from urllib.parse import urlsplit
 
+from agent.config.settings import MAX_STOP_SECONDS
 from agent.util.json_codec import OMIT_IF_DEFAULT, from_json
 from deploy.status.explaining.hints import format_hint, format_name_list, restore_backticks
 from deploy.status.explaining.lab_memory import MEMORY_MESSAGE, is_lab_full
@@ -82,6 +83,12 @@ class ClusterView(NamedTuple):
     def active_node(self) -> NodeView | None:
         """The status of the active node, or None unless exactly one node is active."""
         return next((node for node in self.nodes if node.node == self.active), None)
+
+    @property
+    def max_move_seconds(self) -> float:
+        """The longest time that the service may take to stop and to start, or 0 without one."""
+        start_seconds = max((node.start_seconds or 0 for node in self.nodes), default=0)
+        return MAX_STOP_SECONDS + start_seconds if start_seconds else 0
 
     def omit_nodes(self, names: Collection[str]) -> "ClusterView":
         """Return the view without the named nodes."""

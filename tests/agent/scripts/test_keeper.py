@@ -157,6 +157,12 @@ HANG = "kill -STOP $manager; (sleep 4; kill -CONT $manager) &"
 WRITER = {"writer.service": PART + "[Service]\n" + LOOP}
 CASES = {
     "ignores SIGTERM": Case(WRITER, overran="writer.service lease"),
+    "planned move has its own stop timeout": Case(
+        WRITER, meanwhile="echo 7 1 > /run/bootstrap/planned", overran="writer.service planned 1"
+    ),
+    "earlier term ended in a planned move": Case(
+        WRITER, meanwhile="echo 6 1 > /run/bootstrap/planned", overran="writer.service lease"
+    ),
     "own stop timeout is shorter": Case(
         {"writer.service": PART + "[Service]\nTimeoutStopSec=100ms\n" + LOOP},
         overran="writer.service TimeoutStopSec",

@@ -49,7 +49,7 @@ def observe_jobs(term, move):
     '''Apply the rules for jobs as a serving node does. `move` is "failback", "request" or "".'''
     global schedule, job_wait
     executor = make_executor()
-    loader.TIMER_HANDOVER_SECONDS = MARGIN_SECONDS - executor.context.timing.stop_seconds
+    loader.compute_gap_seconds = lambda *_: MARGIN_SECONDS
     controller = executor.service
     service = loader.refresh_service_status(paths, controller.units)
     controller.last_query_result = loader.StatusQueryResult(0, service)

@@ -3,6 +3,7 @@
 import time
 from itertools import groupby
 
+from agent.update.install import replace_conf_values
 from deploy.cluster.setup_files import SETUP_DIR
 from deploy.lab import COLLECTOR_IP, collector, demo
 from tests.lab.support.writes import list_active_terms
@@ -48,6 +49,9 @@ def install_slow_service(cluster, stubborn):
     """Slow the demo service down and add a health check. Node `stubborn` will ignore SIGTERM."""
     for name in cluster.nodes:
         root = cluster.get_root(name)
+        # By default, each planned move would wait a minute for the stubborn unit.
+        conf = root / "etc/bootstrap/loader.conf"
+        conf.write_text(replace_conf_values(conf.read_text(), {"stop_seconds": 10}))
         units = root / "etc/systemd/system"
         (units / f"{demo.DEMO_UNIT_NAME}.d").mkdir(exist_ok=True)
         (units / f"{demo.DEMO_UNIT_NAME}.d/slow.conf").write_text(SLOW_DROP_IN)

@@ -76,7 +76,8 @@ class Executor(SystemdQueries):
 
     def _do_demote(self, process, effect):
         node = process.node
-        self._check_job_not_interrupted(node, *effect)
+        self._check_job_not_interrupted(node, effect.reason)
+        node.planned_stop_seconds = effect.planned_stop_seconds or node.planned_stop_seconds
         self._invalidate_status(process)
         yield self._draw_write_seconds()
         self._record_loss(node)
@@ -151,6 +152,7 @@ class Executor(SystemdQueries):
         yield self._draw_write_seconds()
         node.may_start = True
         node.job_timer_paused = False
+        node.job_fired_at = node.planned_stop_seconds = None
         self.reset_failed_job(node.name)
         node.target_started_at = self.now
         seconds = 2 * self._draw_query_seconds(node)  # The commands take as long as two queries.

@@ -18,7 +18,12 @@ AGENT = load_agent()
 ONE_CYCLE_PER_RUN = Conditions(slow_share=0, lost_share=0)
 DEFAULT_PACE = replace(ONE_CYCLE_PER_RUN, look_seconds=2)
 SHOP = replace(
-    DEFAULT_PACE, pause_seconds=5, stop_seconds=10, restart_seconds=0.1, extra_units=SHOP_UNITS
+    DEFAULT_PACE,
+    pause_seconds=5,
+    stop_seconds=10,
+    planned_stop_seconds=60,
+    restart_seconds=0.1,
+    extra_units=SHOP_UNITS,
 )
 BOTH_PACES = pytest.mark.parametrize(
     "calm", [DEFAULT_PACE, ONE_CYCLE_PER_RUN], ids=["ten cycles per run", "one cycle per run"]

@@ -19,7 +19,9 @@ from tests.protocol.support.releases import make_release
 from tests.support.contexts import with_status
 from tests.support.low_priority import PROGRAM_TIMEOUT_SECONDS
 
-SERVICE = replace(DEFAULT_PACE, pause_seconds=5, stop_seconds=10, restart_seconds=0.5)
+SERVICE = replace(
+    DEFAULT_PACE, pause_seconds=5, stop_seconds=10, planned_stop_seconds=60, restart_seconds=0.5
+)
 CIPHERTEXTS = {}
 
 

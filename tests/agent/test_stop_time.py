@@ -1,0 +1,39 @@
+"""Tests for the time that the agent gives the service to stop, and the disk to be flushed."""
+
+import os
+
+import pytest
+
+from tests.agent.support import loader
+
+
+def create_executor(world, conf_line=""):
+    world.join_unit("writer.service")
+    world.paths.loader_conf.write_text(f"{world.paths.loader_conf.read_text()}\n{conf_line}\n")
+    settings = loader.load_effective_settings(world.paths, None)
+    return loader.create_executor(loader.Identity("node1", ""), settings, None, world.paths)[0]
+
+
+@pytest.mark.parametrize(
+    ("conf_line", "flush_seconds"), [("", 50), ("stop_seconds = 10", 50), ("stop_seconds = 30", 30)]
+)
+def test_shutdown_waits_for_disk_flush(world, conf_line, flush_seconds):
+    executor = create_executor(world, conf_line)
+    world.paths.disk_flush_flag.touch()
+    world.paths.leaving_flag.touch()
+    for age_seconds in (flush_seconds - 3, flush_seconds + 1):
+        began_at = loader.time.time() - age_seconds
+        os.utime(world.paths.leaving_flag, (began_at, began_at))
+        assert executor.node.build_context().is_leaving == (age_seconds > flush_seconds)
+
+
+@pytest.mark.parametrize(("seconds", "text"), [(None, None), (60.0, "7 60\n")])
+def test_only_planned_demotion_extends_the_stop_of_its_own_term(world, seconds, text):
+    executor = create_executor(world)
+    executor.term = 7
+    executor.execute(loader.Demote(None, seconds))
+    executor.role = loader.RolePhase.STOPPING
+    assert executor.observe().planned_stop_seconds == seconds
+    assert loader.read_optional_text(world.paths.runtime_dir / "planned") == text
+    executor.term = 8
+    assert executor.observe().planned_stop_seconds is None
