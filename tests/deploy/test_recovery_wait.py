@@ -27,7 +27,7 @@ ACCEPTING, REJECTING, NO_RESPONSE = range(3)  # These are the exit codes of pg_i
 def test_wait_ends_with_the_recovery(
     tmp_path, fake_program, *, example, file, last_answer, attempts
 ):
-    drop_in = build_example_files(example)["stop-timeout.conf"].content.decode()
+    drop_in = build_example_files(example)["recovery-wait.conf"].content.decode()
     (command,) = re.findall("ExecStartPost=-(.*)", drop_in.replace("\\\n", " "))
     command = command.replace("$$", "$").replace("/var/lib/postgresql/%I", "data")
     (tmp_path / "data").mkdir()
