@@ -147,7 +147,7 @@ def change_agent(journey, checkout, *, with_service=False):
     """Publish the agent of a checkout, and wait until it has passed its trial on all nodes."""
     old_builds = journey.list_status_values("generation")
     if with_service:
-        journey.run("publish", "--config=cluster.toml", checkout=checkout)
+        publish_from(checkout, f"--config={journey.lab.config}", timeout_seconds=ROLLOUT_SECONDS)
     else:
         publish_from(checkout)
 

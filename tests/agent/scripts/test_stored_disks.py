@@ -9,7 +9,7 @@ import pytest
 from agent.disk import disk
 from tests.agent.scripts.test_disk import CUSTOMERS, WRITE_DATA, has_filesystem, run_shell
 from tests.agent.support.disk_nodes import DATA, boot_disk_nodes, move_role
-from tests.support.stored_releases import PREVIOUS_VERSION, RELEASES, extract_source
+from tests.support.released import PREVIOUS_VERSION, RELEASES, extract_source
 
 pytestmark = pytest.mark.slow
 

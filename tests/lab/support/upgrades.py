@@ -84,13 +84,13 @@ def copy_checkout_with_short_trial(directory, seconds):
     return directory
 
 
-def publish_from(checkout):
+def publish_from(checkout, *options, timeout_seconds=UPGRADE_TIMEOUT_SECONDS):
     """Publish one release from the given checkout, and assert that the nodes apply it.
 
     On a busy host, `publish` exits with 1 if a node's self-check of the agent has timed out. The
     command is then repeated, but only to wait for the same release.
     """
-    command = [sys.executable, "-m", "deploy", "publish", *CLUSTER_OPTION]
+    command = [sys.executable, "-m", "deploy", "publish", *CLUSTER_OPTION, *options]
     releases = set()
     for _ in range(PUBLISH_ATTEMPTS):
         result = subprocess.run(
@@ -98,7 +98,7 @@ def publish_from(checkout):
             cwd=checkout,
             stderr=subprocess.PIPE,
             text=True,
-            timeout=UPGRADE_TIMEOUT_SECONDS,
+            timeout=timeout_seconds,
             check=False,
         )
         print(result.stderr, end="", file=sys.stderr)
@@ -113,14 +113,16 @@ def publish_from(checkout):
 
 
 def replace_agent(cluster, checkout):
-    """Publish a checkout's agent, and wait until it has passed its trial on all nodes."""
+    """Publish a checkout's agent, and wait until all nodes have tried it and installed its files."""
     build = compute_build_id(run_cli("agent", checkout=checkout).encode())
     publish_from(checkout)
 
     def is_replaced():
         repeat_slow_self_checks(cluster)
         return all(
-            status.get("generation") == build and status.get("release", {}).get("proven")
+            status.get("generation") == build
+            and status.get("release", {}).get("proven")
+            and not status["release"].get("pending")
             for status in map(cluster.fetch_status, cluster.nodes)
         )
 
