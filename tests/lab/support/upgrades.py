@@ -113,7 +113,7 @@ def publish_from(checkout, *options, timeout_seconds=UPGRADE_TIMEOUT_SECONDS):
 
 
 def replace_agent(cluster, checkout):
-    """Publish a checkout's agent, and wait until all nodes have tried it and installed its files."""
+    """Publish a checkout's agent, and wait until all nodes have it with its files."""
     build = compute_build_id(run_cli("agent", checkout=checkout).encode())
     publish_from(checkout)
 
