@@ -184,3 +184,18 @@ def test_version_without_room_leaves_the_installed_one_whole(node, tmp_path):
     write_tree(tmp_path / "source", {"app": "new", "library": bytes(2 << 20)})
     assert node.refuse(make_files_table("/srv/app")).code == "no_room"
     assert node.read("/srv/app/app") == "old"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_in_units", [False, True])
+def test_cron_that_does_not_start_is_refused_until_it_is_in_units(node, is_in_units):
+    node.fake_program("dpkg-query", "echo cron installed")
+    node.fake_program("systemctl", f'[ "$1" != is-active ] || exit 3\n{FAKE_SYSTEMCTL}')
+    node.write("/run/packaged-units/cron.service")
+    table = make_files_table("/etc/cron.d/billing")
+    files = {"source": "@daily shop bill\n"}
+    if is_in_units:
+        node.install(table.replace('"mariadb"', '"mariadb", "cron"'), files)
+        assert "enable" not in node.read("/run/systemctl-calls")
+    else:
+        assert_names(str(node.refuse(table, files)), "cron", "`units`")
