@@ -5,6 +5,7 @@ tests/agent/scripts/test_pam_rule.py and tests/agent/test_cron_files.py have the
 
 import pytest
 
+from agent.update.render_files import PAM_FILES
 from tests.lab.support.cluster import list_test_suites
 from tests.lab.support.disk_lab import run_script, succeeds
 from tests.lab.support.local_changes import assert_no_local_changes
@@ -162,4 +163,4 @@ def test_no_process_behind_pam_or_cron_outlives_its_term(tmp_path, suite):
         run_script(lab, "node3", "mkdir /root/away; mv /etc/bootstrap/pam.* /root/away")
         assert_operators_get_sessions(lab, "node3")
         run_script(lab, "node3", "mv /root/away/* /etc/bootstrap; systemctl stop pam-rule")
-        assert not succeeds(lab, "node3", "grep -r bootstrap /etc/pam.d")
+        assert "bootstrap" not in lab.shell("node3", "cat", *PAM_FILES)
