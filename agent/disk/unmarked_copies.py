@@ -1,4 +1,4 @@
-"""Cope with agent 0.9.0, which wrote no marker files and mounted whatever it found on the disk."""
+"""Read a shared disk that agent 0.9.0 has written, whose directories have no marker files."""
 
 from collections.abc import Collection
 from pathlib import Path

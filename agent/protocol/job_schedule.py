@@ -5,7 +5,7 @@ from typing import Annotated, NamedTuple
 
 from agent.util.json_codec import OMIT_IF_DEFAULT, json_array
 
-LEGACY_JOB_WARNING_SECONDS = 86_400
+NOTICED_AT_OFFSET_SECONDS = 86_400
 
 
 @json_array
@@ -13,13 +13,13 @@ class LostRun(NamedTuple):
     """A run that was due or had begun, and that no node has finished. Both times are Unix times."""
 
     at: Annotated[int, "due_at"]
-    # Agents up to 0.9.0 do not notice that a job has succeeded, and end the warning at this time.
+    # The format stores `noticed_at` with a fixed offset.
     warn_until: Annotated[int, "warn_until"]
 
     @property
     def noticed_at(self) -> int:
         """Return when a node took over and found the run unfinished."""
-        return self.warn_until - LEGACY_JOB_WARNING_SECONDS
+        return self.warn_until - NOTICED_AT_OFFSET_SECONDS
 
 
 @json_array
@@ -46,5 +46,5 @@ class JobSchedule(NamedTuple):
     running_since: Annotated[Mapping[str, int], "running", OMIT_IF_DEFAULT] = {}
     # A run that never began is listed under its timer, and an interrupted one under its job.
     lost_runs: Annotated[Mapping[str, LostRun], "missed", OMIT_IF_DEFAULT] = {}
-    # The units of jobs that have failed and not succeeded since. Agents up to 0.16.0 drop this.
+    # The units of jobs that have failed and not succeeded since.
     failed_runs: Annotated[Mapping[str, FailedRun], "failed", OMIT_IF_DEFAULT] = {}

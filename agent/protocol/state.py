@@ -131,7 +131,7 @@ class SafetyState:
     # The votes received, by the name of the voter.
     grants: Annotated[Mapping[str, ReceivedVote], "grants"] = field(default_factory=dict)
     request_ms: Annotated[int, "stamp"] = 0  # The time of its current vote request.
-    # loader.service reads this field and the next one. Up to 0.9.0, it needs them in this order.
+    # loader.service reads this field and the next one.
     is_candidate: Annotated[bool, "asks"] = False
     # A plain string is a phase that only a newer agent knows.
     role: Annotated[RolePhase | str, "role"] = RolePhase.PASSIVE
@@ -167,11 +167,7 @@ class SafetyState:
 
 @dataclass(frozen=True)
 class ElectionState(SafetyState):
-    """The content of `state.json`: the safety state, plus what decides who should be active.
-
-    The agent of 0.2.0 (commit fa09a4c) rejects these keys. After a rollback to it, the node
-    therefore goes through a vote holdoff.
-    """
+    """The content of `state.json`: the safety state, plus what decides who should be active."""
 
     # The current or last cycle.
     # The newest request read from each peer, by peer name and incarnation ID.

@@ -41,7 +41,7 @@ def parse_reported_system(status: bytes, key: bytes) -> str | None:
     with the HMAC of each known system.
     """
     version_hashes = None
-    with suppress(*PARSE_ERRORS):  # Agents up to 0.10.0 do not report their versions.
+    with suppress(*PARSE_ERRORS):  # A node may not report its versions.
         version_hashes = from_json(VersionHashes, parse_json_object(status)["version_hashes"])
     if version_hashes is None or version_hashes.key_id != compute_version_key_id(key):
         return None

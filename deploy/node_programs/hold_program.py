@@ -7,7 +7,7 @@ A *hold* keeps the service from starting on one node. It has three parts:
 - The agent's record of manual stops lists every unit. A promotion then mounts the shared disk but
   starts none of these units, dpkg starts none either, and the node keeps the active role.
 - A unit leaves that record when the operator starts it, as for loading a dump. So a rule for
-  systemd-tmpfiles writes the whole record again at each boot. Agents after 0.15.0 also do so at
+  systemd-tmpfiles writes the whole record again at each boot. The agent also does so at
   each promotion, for as long as that rule exists.
 - The service check is masked, because each server pulls it in. It thus stays in the record, and a
   failure of a database that runs alone causes no demotion. Timers and sockets outside the service

@@ -1,6 +1,6 @@
 """Record in a release what `stop` has changed, so that `start` can undo it from any computer.
 
-The record is a key of `release.json` that older agents ignore, and that older commands preserve.
+The record is one key of `release.json`.
 """
 
 from collections.abc import Collection, Iterator
