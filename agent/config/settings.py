@@ -100,11 +100,6 @@ class SharedSettings:
         range(1, 61),
         delivery=Delivery.ROLLOUT,
     )
-    wait_for_stop: bool = define_setting(
-        default=True,
-        help_text="Ignored. Earlier versions used this setting.",
-        delivery=Delivery.NONE,
-    )
     health_seconds: int = define_setting(
         5, "How long a health check may take.", range(1, 61), delivery=Delivery.ROLLOUT
     )
@@ -147,6 +142,8 @@ class AgentSettings(SharedSettings):
 
 
 SHARED_SETTING_FIELDS = {setting.name: setting for setting in fields(SharedSettings)}
+REMOVED_SETTING = "wait_for_stop"
+"""An installed `loader.conf`, or the custom data of a VM, can still have this setting."""
 SETTING_NAMES = (*BASE_TIMING_SETTINGS, "bootstrap_url", *SHARED_SETTING_FIELDS)
 """The names of all settings that `loader.conf` may contain."""
 
@@ -231,6 +228,8 @@ def parse_conf_text(conf: str) -> dict[str, str]:
         raise ConfigError(f"the file must begin with the line [loader], not {lines[0][:80]!r}.")
     for line in lines[1:]:
         name, value = split_conf_line(line)
+        if name.lower() == REMOVED_SETTING:
+            continue
         if name.lower() in {"[loader]", *texts}:
             raise ConfigError(f"{name} appears twice. Remove one of the two lines.", setting=name)
         if name.lower() not in SETTING_NAMES:

@@ -277,7 +277,6 @@ SETTINGS = loader.AgentSettings(
     cluster_port=8080,
     start_seconds=90,
     stop_seconds=11,
-    wait_for_stop=False,
     health_seconds=7,
     unhealthy_after=4,
     healthy_after=8,

@@ -57,8 +57,6 @@ Write the default instead, as in `notify = ""`.
 
 | Setting | Default | A change applies | Purpose |
 |---|---|---|---|"""
-OBSOLETE_SETTINGS = {"wait_for_stop"}
-"""These settings are still accepted, but have no effect."""
 
 
 def list_subcommands(group: click.Group) -> list[click.Command]:
@@ -162,7 +160,7 @@ def render_options(context: click.Context, shared_items: Collection[str]) -> str
     if shared:
         items.append(wrap_text(f"[Shared](#shared-options): {', '.join(shared)}", "- ", "  "))
     if settings:
-        names = ", ".join(f"`{name}`" for name in settings if name not in OBSOLETE_SETTINGS)
+        names = ", ".join(f"`{name}`" for name in settings)
         if len(settings) == len(SETTING_FIELDS):
             names = "all"
         items.append(wrap_text(f"[Settings](settings.md): {names}", "- ", "  "))
@@ -221,8 +219,6 @@ def render_settings() -> str:
     """Return the text of docs/settings.md."""
     rows = [SETTINGS_INTRODUCTION]
     for name, setting in SETTING_FIELDS.items():
-        if name in OBSOLETE_SETTINGS:
-            continue
         default = format_setting_value(setting.default)
         # `name` reaches no node, but it selects the cluster, so it is permanent too.
         delivery = Delivery.CREATION if name in PERMANENT_SETTINGS else setting.metadata["delivery"]
