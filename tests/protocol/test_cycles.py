@@ -64,7 +64,7 @@ def test_slow_python_startup_causes_no_failover_if_agent_is_long_lived(monkeypat
     simulation, node = start_mid_run(1)
     node.degradation = Degradation(late_periods=(0.15, 0.25))
     if not goes_on:
-        monkeypatch.setattr(simulation, "_is_long_lived", lambda _: False)
+        monkeypatch.setattr(simulation, "is_long_lived", False)
     simulation.run_for(20 * PERIOD)
     assert stayed_active(simulation) == goes_on
 
