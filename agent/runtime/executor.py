@@ -52,6 +52,7 @@ from agent.runtime.local_node import LocalNode, load_local_node
 from agent.runtime.peer_client import PeerClient, format_node_url
 from agent.runtime.systemd_waits import START_TIMEOUT_REASON, SYSTEMD_WAIT_REASON, SYSTEMD_WAITS
 from agent.service.controller import ServiceController
+from agent.service.start import was_start_accepted
 from agent.service.status import ServiceState
 from agent.update.trial import RELEASE_CHECK_TASK
 from agent.util.background import BackgroundWorker
@@ -289,12 +290,12 @@ class EffectExecutor:
     def _requeue_missed_start(self) -> None:
         """Schedule another start of the service if this node was elected, but nothing has started.
 
-        This happens if systemd was too busy to accept the request. The next lease renewal retries.
+        This happens if systemd was too busy to accept the request, or if the agent was killed
+        before it had sent it. The next lease renewal retries.
         """
         if self.role != RolePhase.STARTING or self.service.status.state != ServiceState.STOPPED:
             return
-        # Every start creates this flag file. If it exists, the service has started and stopped.
-        if not self.paths.start_allowed_flag.exists():
+        if not was_start_accepted(self.paths, self.term):
             self.service.invalidate_status(pending_start_term=self.term)
 
     def save_state(self, state: ElectionState) -> None:

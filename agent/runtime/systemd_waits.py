@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from agent.service.start import START_COMMAND_TIMEOUT_SECONDS
 from agent.util.clocks import read_raw_clock
 from agent.util.reason import Reason
 
@@ -12,9 +11,7 @@ SYSTEMD_WAIT_REASON = Reason(
     "lease_ended", "the lease expired while the agent was waiting for systemd"
 )
 START_TIMEOUT_REASON = Reason(
-    "lease_ended",
-    "systemd did not respond to the start of the service"
-    f" within {START_COMMAND_TIMEOUT_SECONDS:g} s",
+    "lease_ended", "systemd did not respond to the start of the service in time"
 )
 
 

@@ -11,8 +11,10 @@ from dataclasses import dataclass
 from functools import partial
 
 from agent.service.loaded_units import LOADED_UNITS
+from agent.service.start_timeouts import CommandLimits, StartTimeouts
 from agent.service.systemd import ACTIVE_TARGET
 from agent.util.clocks import read_raw_clock
+from agent.util.files import read_optional_text, write_atomic
 from agent.util.paths import Paths
 from agent.util.systemctl import (
     SystemdTimeoutError,
@@ -25,13 +27,6 @@ WITHOUT_DEPENDENCIES = "--job-mode=ignore-dependencies"
 
 START_TASK = "service_start"
 
-MAX_UNITS_PER_COMMAND = 10
-"""systemctl sends one request for each unit. With this limit, the time that a command takes does
-not grow with the service, so a timeout shows that systemd hangs."""
-
-START_COMMAND_TIMEOUT_SECONDS = 4.0
-"""A node whose systemd hangs keeps the role for this long, which is about as long as a lease."""
-
 
 @dataclass
 class StartRequest:
@@ -43,58 +38,79 @@ class StartRequest:
     extra_units: tuple[str, ...]  # These are started by name after `active.target`.
     early_sentinels: tuple[str, ...]
     is_accepted: bool = False
-    has_timed_out: bool = False  # systemd hangs, so the node must give up its role.
+    has_timed_out: bool = False  # systemd may hang, so the node must give up its role.
 
 
-def split_into_batches(names: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
-    """Yield the names in order, in groups of at most `MAX_UNITS_PER_COMMAND`."""
-    for index in range(0, len(names), MAX_UNITS_PER_COMMAND):
-        yield names[index : index + MAX_UNITS_PER_COMMAND]
+class StartCommands:
+    """Sends the commands of one attempt. Each raises `SystemdTimeoutError` if it is unanswered."""
 
+    def __init__(self, paths: Paths, request: StartRequest, limits: CommandLimits) -> None:
+        self.paths = paths
+        self.request = request
+        self.limits = limits
 
-def try_start_command(*arguments: str) -> OSError | None:
-    """Run systemctl, and return its error if it fails. Raises `SystemdTimeoutError`."""
-    try:
-        run_systemd_command("systemctl", *arguments, timeout_seconds=START_COMMAND_TIMEOUT_SECONDS)
-    except SystemdTimeoutError:
-        raise
-    except OSError as error:
-        return error
-    return None
+    def reset_units(self, names: tuple[str, ...]) -> None:
+        """Make systemd forget the units' earlier runs, with their failures and start limits."""
+        for batch in self._split_into_batches(names):
+            self._try_command("reset-failed", *batch)  # This fails for a unit that is unloaded.
+        # A failed unit would have kept the others loaded.
+        LOADED_UNITS.unload(self.limits.seconds)
 
+    def start_units(self, names: tuple[str, ...], *options: str) -> bool:
+        """Start units while the node has its lease, and return whether systemd took all."""
+        errors = []
+        for batch in self._split_into_batches(names):
+            # stop.sh may have removed the file while this process was paused.
+            is_guard_open = self.paths.start_allowed_flag.exists()
+            if not is_guard_open or read_raw_clock() >= self.request.fence_at:
+                return False
+            if error := self._try_command("start", "--no-block", *options, *batch):
+                errors.append(error)
+        if errors:
+            logging.warning("Could not start the service, will retry: %s", errors[0])
+        return not errors
 
-def start_units(paths: Paths, request: StartRequest, names: tuple[str, ...], *options: str) -> bool:
-    """Start units for as long as the node has its lease, and return whether systemd took all."""
-    errors = []
-    for batch in split_into_batches(names):
-        # stop.sh may have removed the file while this process was paused.
-        if not paths.start_allowed_flag.exists() or read_raw_clock() >= request.fence_at:
-            return False
-        if error := try_start_command("start", "--no-block", *options, *batch):
-            errors.append(error)
-    if errors:
-        logging.warning("Could not start the service, will retry: %s", errors[0])
-    return not errors
+    def _split_into_batches(self, names: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
+        for index in range(0, len(names), self.limits.unit_count):
+            yield names[index : index + self.limits.unit_count]
+
+    def _try_command(self, *arguments: str) -> OSError | None:
+        """Run systemctl, and return its error if it fails."""
+        try:
+            run_systemd_command("systemctl", *arguments, timeout_seconds=self.limits.seconds)
+        except SystemdTimeoutError:
+            raise
+        except OSError as error:
+            return error
+        return None
 
 
 def send_start(paths: Paths, request: StartRequest) -> None:
     """Send the commands of a start, and record the outcome in the request."""
+    timeouts = StartTimeouts(paths)
+    commands = StartCommands(paths, request, timeouts.choose_limits())
     try:
         if request.units_to_reset:
-            # This also resets the start limit, so units that failed in an earlier term can start.
-            for batch in split_into_batches(request.units_to_reset):
-                try_start_command("reset-failed", *batch)  # This fails for a unit that is unloaded.
-            # A failed unit would have kept the others loaded.
-            LOADED_UNITS.unload(START_COMMAND_TIMEOUT_SECONDS)
-        request.is_accepted = start_units(paths, request, (ACTIVE_TARGET, *request.extra_units))
-        sentinels = request.early_sentinels if request.is_accepted else ()
-        if sentinels and start_units(paths, request, sentinels, WITHOUT_DEPENDENCIES):
+            commands.reset_units(request.units_to_reset)
+        request.is_accepted = commands.start_units((ACTIVE_TARGET, *request.extra_units))
+        if not request.is_accepted:
+            return
+        write_atomic(paths.started_term, f"{request.term}\n")
+        sentinels = request.early_sentinels
+        if sentinels and commands.start_units(sentinels, WITHOUT_DEPENDENCIES):
             paths.early_sentinels_flag.touch()
+        timeouts.record_accepted_start()
     except SystemdTimeoutError as error:
         logging.error("Could not start the service: %s", error)
         request.has_timed_out = True
+        timeouts.record_timeout()
     except OSError as error:
         logging.warning("Could not start the service, will retry: %s", error)
+
+
+def was_start_accepted(paths: Paths, term: int) -> bool:
+    """Return whether systemd has accepted the start of a term, from this process or another."""
+    return read_optional_text(paths.started_term) == f"{term}\n"
 
 
 class ServiceStarter:

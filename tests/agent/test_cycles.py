@@ -245,8 +245,9 @@ def test_service_start_aborted_by_fencing_is_not_a_service_failure(node):
     assert node.read_state()["trouble"] == loader.PROBE_GONE_REASON.message
 
 
-def test_service_start_is_retried_after_systemd_timeout(node):
-    node.systemd.verbs_to_drop = ["set-environment", "start", "start"]
+def test_service_start_is_retried_after_systemd_has_refused_it(node):
+    node.systemd.verbs_to_drop = ["set-environment"]
+    node.systemd.verbs_to_refuse = ["start", "start"]
     node.run()
     assert node.is_active
     assert node.read_state()["failures"] == 0
@@ -268,7 +269,7 @@ def test_timed_out_service_start_is_retried_in_next_agent_loop(node):
 def test_stopping_service_cancels_its_pending_start(node):
     settings = loader.load_effective_settings(node.paths, None)
     executor, _ = loader.create_executor(loader.Identity("node1", ""), settings, None, node.paths)
-    node.systemd.verbs_to_drop = ["start"]
+    node.systemd.verbs_to_refuse = ["start"]
     executor.service.start_service(7, loader.read_raw_clock() + 5)
     assert executor.service.collect_start()
     assert executor.service.pending_start_term == 7
@@ -283,7 +284,7 @@ def test_stopping_service_cancels_its_pending_start(node):
 def test_service_counts_as_stopped_if_node_is_demoted_before_it_starts(node):
     settings = loader.load_effective_settings(node.paths, None)
     executor, _ = loader.create_executor(loader.Identity("node1", ""), settings, None, node.paths)
-    node.systemd.verbs_to_drop = ["start"]
+    node.systemd.verbs_to_refuse = ["start"]
     executor.service.start_service(7, loader.read_raw_clock() + 5)
     executor.poll_peers(frozenset())
     assert executor.service.status.state == "changing"

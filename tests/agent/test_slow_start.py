@@ -1,11 +1,13 @@
 """Tests for a node whose systemd is slow to start the service, or to answer queries."""
 
+from functools import partial
 from threading import Event
 
 import pytest
 
 from tests.agent.support import loader
 from tests.agent.support.node_warnings import read_warnings
+from tests.agent.support.world import kill_at_step
 from tests.agent.test_service import read_demotion_codes
 
 pytestmark = pytest.mark.slow
@@ -36,6 +38,11 @@ def standby(open_node):
     node.set_peer_active("node1")
     node.start_as_passive()
     return node
+
+
+def open_executor(world):
+    settings = loader.load_effective_settings(world.paths, None)
+    return loader.create_executor(loader.Identity("node1", ""), settings, None, world.paths)[0]
 
 
 def delay_calls(world, text, seconds):
@@ -73,6 +80,129 @@ def test_node_whose_systemd_hangs_in_the_start_gives_up_and_blames_systemd(world
     assert "too_few_votes" not in read_demotion_codes(world)
 
 
+def test_timeout_of_an_earlier_term_does_not_end_the_next_one(world):
+    executor = open_executor(world)
+    starter = loader.ServiceStarter()
+    starter.submit(world.paths, loader.StartRequest(7, 0, (), (), (), has_timed_out=True))
+    loader.SYSTEMD_QUEUE.advance(60)
+    executor.service.starter = starter
+    executor.term = 7
+    assert executor.observe().systemd_fault == loader.START_TIMEOUT_REASON
+    executor.term = 8
+    assert executor.observe().systemd_fault is None
+
+
+class TimedSystemd:
+    """Takes the same time for each unit in a command, and records the timeout of each command."""
+
+    def __init__(self, world, monkeypatch):
+        self.world = world
+        self.seconds_per_unit = 0
+        self.timeouts = []
+        monkeypatch.setattr(loader, "run_systemd_command", self.execute)
+        world.paths.start_allowed_flag.touch()
+
+    def execute(self, *argv, timeout_seconds):
+        self.timeouts.append(timeout_seconds)
+        if self.seconds_per_unit * len(argv[3:]) > timeout_seconds:
+            raise loader.SystemdTimeoutError
+        return ""
+
+    def try_start(self):
+        self.timeouts.clear()
+        request = loader.StartRequest(7, loader.read_raw_clock() + 1000, (), tuple(UNITS), ())
+        loader.send_start(self.world.paths, request)
+        return request.is_accepted
+
+
+@pytest.mark.parametrize(("seconds_per_unit", "failures"), [(1, 1), (6, 2), (30, 4)])
+def test_slow_systemd_gets_enough_time_in_a_later_attempt(
+    world, monkeypatch, seconds_per_unit, failures
+):
+    systemd = TimedSystemd(world, monkeypatch)
+    systemd.seconds_per_unit = seconds_per_unit
+    assert [systemd.try_start() for _ in range(failures + 1)] == [False] * failures + [True]
+
+
+@pytest.mark.parametrize("seconds_per_unit", [1, 6, float("inf")])
+def test_hang_after_earlier_timeouts_is_noticed_within_4_s(world, monkeypatch, seconds_per_unit):
+    systemd = TimedSystemd(world, monkeypatch)
+    systemd.seconds_per_unit = seconds_per_unit
+    if not any(systemd.try_start() for _ in range(3)):
+        later = loader.read_raw_clock() + loader.compute_backoff_seconds(2)
+        monkeypatch.setattr(loader, "read_raw_clock", lambda: later)
+    systemd.seconds_per_unit = float("inf")
+    assert not systemd.try_start()
+    assert systemd.timeouts == [4]
+
+
+@pytest.mark.parametrize("cause", ["the lease has ended", "the guard has closed"])
+def test_no_further_unit_is_started_once_the_term_is_over(world, monkeypatch, cause):
+    request = loader.StartRequest(7, loader.read_raw_clock() + 1000, (), tuple(UNITS), ())
+    commands = []
+
+    def end_term(*argv, **_):
+        commands.append(argv)
+        if cause == "the lease has ended":
+            request.fence_at = loader.read_raw_clock()
+        else:
+            world.paths.start_allowed_flag.unlink(missing_ok=True)
+
+    monkeypatch.setattr(loader, "run_systemd_command", end_term)
+    world.paths.start_allowed_flag.touch()
+    loader.send_start(world.paths, request)
+    assert len(commands) == 1
+    assert not request.is_accepted
+
+
+def test_renewal_sends_no_second_start_before_the_outcome_of_the_first_is_known(world, monkeypatch):
+    """A second start would run a oneshot unit again that has finished meanwhile."""
+    monkeypatch.setattr(loader, "run_systemd_command", world.systemd.execute)
+    service = open_executor(world).service
+    for _ in range(2):
+        service.start_service(7, loader.read_raw_clock() + 1000)
+        loader.SYSTEMD_QUEUE.advance(60)
+    assert sum("active.target" in call for call in list_starts(world)) == 1
+
+
+@pytest.mark.parametrize("file_name", ["held", ".kills", ".starts", ".started"])
+def test_start_is_completed_after_the_agent_was_killed_in_the_middle(world, file_name):
+    prefix = str(world.paths.runtime_dir / file_name)
+    assert world.run(prepare=[partial(kill_at_step, 0, prefix)]).code != 0
+    assert_next_run_serves(world)
+
+
+def test_start_is_sent_after_the_agent_was_killed_with_the_guard_open(world):
+    run = world.start_blocked_run(loader.run_systemd_command, "reset-failed")
+    world.process.kill()
+    run.wait()
+    assert world.paths.start_allowed_flag.exists()
+    assert_next_run_serves(world)
+
+
+def assert_next_run_serves(world):
+    world.run()
+    assert world.is_active
+    assert world.read_state()["failures"] == 0
+    assert world.systemd.started == UNITS
+    assert len(world.systemd.keepers) == 1
+
+
+def test_unit_that_an_installation_has_just_dropped_is_neither_started_nor_missed(
+    world, monkeypatch
+):
+    monkeypatch.setattr(loader, "run_systemd_command", world.systemd.execute)
+    executor = open_executor(world)
+    (world.paths.agent_unit.parent / "active.target.wants" / UNITS[0]).unlink()
+    del world.systemd.units[UNITS[0]]
+    executor.service.status = loader.refresh_service_status(world.paths, tuple(UNITS))
+    executor.service.start_service(7, loader.read_raw_clock() + 1000)
+    loader.SYSTEMD_QUEUE.advance(60)
+    status = loader.refresh_service_status(world.paths, tuple(UNITS))
+    assert (status.state, status.unavailable_units) == ("running", ())
+    assert not [call for call, _ in world.systemd.calls if UNITS[0] in call]
+
+
 def test_lease_that_expires_while_the_agent_waits_for_systemd_blames_systemd(world):
     delay_calls(world, "set-environment", 60)
     world.before_each_response("node2", lambda: lose_peers_after_promotion(world))
@@ -99,8 +229,7 @@ def test_demotion_cancels_a_start_and_no_query_overtakes_it(world, monkeypatch):
         return world.systemd.execute(*argv, **options)
 
     monkeypatch.setattr(loader, "run_systemd_command", execute)
-    settings = loader.load_effective_settings(world.paths, None)
-    executor, _ = loader.create_executor(loader.Identity("node1", ""), settings, None, world.paths)
+    executor = open_executor(world)
     executor.service.start_service(7, loader.read_raw_clock() + 1000)
     executor.demote(None)
     executor.poll_peers(frozenset())

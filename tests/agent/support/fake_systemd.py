@@ -86,6 +86,7 @@ class Systemd:
         self.keepers = []  # The term of each keeper that was started.
         self.is_responding = True
         self.verbs_to_drop = []  # Each entry makes one call with that verb time out.
+        self.verbs_to_refuse = []  # Each entry makes one call with that verb fail.
         self.busy_until = 0.0  # Responses are delayed until this time on the agent's clock.
         self.delay_call = lambda _call: 0.0  # Returns the seconds that a command line takes.
         self.ends_leases = True  # Whether a test keeper removes the staged probe.
@@ -120,9 +121,12 @@ class Systemd:
         (self.queries if verb == "show" else self.calls).append((call, pages))
         if verb in self.verbs_to_drop:
             self.verbs_to_drop.remove(verb)
-            raise OSError("systemd did not respond within 2 s")
+            raise loader.SystemdTimeoutError("systemd did not respond within 2 s")
         if not self.is_responding:
-            raise OSError("systemd did not respond within 2 s")
+            raise loader.SystemdTimeoutError("systemd did not respond within 2 s")
+        if verb in self.verbs_to_refuse:
+            self.verbs_to_refuse.remove(verb)
+            raise OSError(f"the command `{program} {verb}` failed with exit code 1")
         if loader.read_boot_clock() >= self.stopped_at:
             self.units = dict.fromkeys(self.stopping_units, self.state_after_stop)
             self.stopped_at = float("inf")
