@@ -50,6 +50,8 @@ own_term=${1-}
 html=${2-/var/www/html}
 keeper_result=${SERVICE_RESULT-}
 kill_delay_cs=50 # A killed process may take this long to disappear.
+cleanup_cs=300   # After the kill, the units' ExecStopPost= commands may start for this long.
+command_permit=/run/systemd/generator/commands-of-cluster.env
 
 if [ "$keeper_result" = success ]; then
     exit 0
@@ -299,6 +301,11 @@ stop_deadline_cs=$((now_cs + stop_seconds * 100 - kill_delay_cs))
 while [ -e stops ]; do
     if ! has_time_left; then
         kill_and_record_cgroups
+        # A hung systemd must run no command of the service when it resumes (generator.sh). The next promotion puts
+        # the file back. rm may block, for example without free memory, which must not delay the next kill.
+        if [ -n "$own_term" ] && [ "$remaining_cs" -le "-$cleanup_cs" ] && [ -e $command_permit ]; then
+            rm -f $command_permit &
+        fi
         remaining_cs=20 # Kill again soon, because systemd may still start a process.
     fi
     # Wake up at least twice a second: the agent may change the lease, or another run may finish the stop.
@@ -367,8 +374,8 @@ while [ "$attempts_left" -gt 0 ]; do
     if [ -z "$still_running" ]; then
         break
     fi
-    # When a hang ends, systemd goes on with each start that had passed the start guard, such as from ExecStartPre= to
-    # ExecStart=. So the keeper, which has no time limit, stays to kill these processes however long the hang lasts.
+    # When a hang ends, systemd goes on with each start that had passed the start guard. A reload also brings back the
+    # file that permits commands. So the keeper, which has no time limit, stays however long the hang lasts.
     if [ "$still_running" = unknown ] && [ -n "$own_term" ]; then
         sleep 0.1
     else

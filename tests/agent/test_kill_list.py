@@ -62,6 +62,13 @@ def test_socket_that_may_start_an_instance_per_connection_adds_its_template(
     assert read_kill_list(world) == {*units, *templates}
 
 
+def test_promotion_lets_systemd_run_commands_again_after_the_keeper_has_forbidden_them(world):
+    world.join_unit("web.service")
+    assert not world.paths.command_permit.exists()
+    world.run()
+    assert world.paths.command_permit.exists()
+
+
 def test_unit_that_unmounts_the_disk_is_spared(world):
     loader.begin_kill_list(world.paths, ["web.service", loader.DISK_UNIT])
     assert read_kill_list(world) == {"web.service"}

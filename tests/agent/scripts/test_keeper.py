@@ -88,7 +88,7 @@ manager=$!
 echo $$ > /sys/fs/cgroup/test/cgroup.procs
 until [ -S /run/manager/systemd/private ]; do sleep 0.05; done
 {open_guard}
-systemctl start active.target
+systemctl start {start_options} active.target
 {first}
 until [ -e $1/runs ]; do sleep 0.05; done
 {query}
@@ -216,6 +216,16 @@ CASES = {
         meanwhile=HANG,
         is_queried=False,
     ),
+    "systemd hangs between two commands of a start": Case(
+        {
+            "late.service": PART + "[Service]\nExecStartPre=/bin/sh -c "
+            "'touch {root}/runs; until test -e {root}/renewed; do sleep 0.05; done; sleep 0.2'\n"
+            "ExecStart=/bin/touch {root}/runs\n",
+            "late.service.d/slice.conf": OWN_SLICE,
+        },
+        meanwhile=HANG.replace("sleep 4", "sleep 6"),
+        is_queried=False,
+    ),
     "unit of the same template outside the service": Case(
         {"writer@1.service": PART + "[Service]\n" + LOOP, "writer@.service": AWAITS_SERVICE},
         first="systemctl start writer@2.service",
@@ -293,6 +303,7 @@ def write_case(tmp_path, case):
     # A user manager nests its slices.
     script = replace_once(STOP, "groups=active", "groups=manager/active")
     script = replace_once(script, "slice /sys/fs/cgroup", "slice /sys/fs/cgroup/manager")
+    script = replace_once(script, "/run/systemd/generator", f"{tmp_path}/units")
     for name, text in (("generator.sh", GENERATOR), ("keeper.sh", script)):
         ours = text.replace("/etc/systemd/system", f"{tmp_path}/units")
         files[name] = ours.replace("/etc/bootstrap", str(tmp_path))
@@ -300,9 +311,9 @@ def write_case(tmp_path, case):
     query = f"{places['python']} $1/look.py $1"
     if case.is_queried:
         places["open_guard"] = f"echo '2 {joined}' > /run/bootstrap/starts"
-        places["query"] = f"{query} > $1/looked"
+        places |= {"query": f"{query} > $1/looked", "start_options": ""}
     else:
-        places |= {"open_guard": f"{query} promote", "query": ""}
+        places |= {"open_guard": f"{query} promote", "query": "", "start_options": "--no-block"}
     files["boot.sh"] = BOOT.format(
         **places | {"first": first, "meanwhile": meanwhile, "later": case.later}
     )
@@ -367,6 +378,7 @@ class Lease:
         self.probe.touch()
         text = STOP.replace("/run/bootstrap", str(root)).replace("/var/www/html", str(root))
         text = text.replace("/sys/fs/cgroup", str(root))
+        text = replace_once(text, "/run/systemd/generator", str(root))
         assert "/etc/systemd/system" in text
         (root / "keeper.sh").write_text(text.replace("/etc/systemd/system", str(root)))
 
