@@ -4,9 +4,7 @@
 set -eux
 umask 022
 cd /etc/bootstrap
-if [ -d first-boot ]; then # Older nodes have these files in place.
-    cp -p first-boot/* .
-fi
+cp -p first-boot/* .
 packages="apache2 logrotate openssh-client openssl python3-requests"
 # Ask dpkg, because an interrupted installation leaves packages half configured.
 if [ "$(dpkg-query --show --showformat='${db:Status-Status} ' $packages)" != \

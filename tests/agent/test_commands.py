@@ -68,7 +68,7 @@ def test_running_boot_cleanup_manually_keeps_election_state(world):
     assert not world.paths.boot_timestamp.exists()
 
 
-def test_leave_command_hands_over_active_role(world):
+def test_shutdown_hands_over_active_role(world):
     world.start_as_active()
 
     def page(_):
@@ -78,22 +78,14 @@ def test_leave_command_hands_over_active_role(world):
         )
 
     world.serve_marker("node2", page)
-    result = world.run("leave")
+    world.paths.leaving_flag.touch()
+    result = world.run()
     assert result.code == 0
     assert not world.is_active
     assert world.read_status()["role"] == "passive"
     assert world.read_codes() == ["leaves_role", "leaving"]
     assert result.journal == world.format_role_line()
     assert result.seconds < 1.5 * world.period
-
-
-def test_leave_command_returns_immediately_on_passive_node(node2):
-    node2.start_as_passive()
-    result = node2.run("leave")
-    assert result.code == 0
-    assert result.journal == ""
-    assert result.log == []
-    assert result.seconds < 0.5
 
 
 def test_second_agent_process_refuses_to_run(world):
@@ -108,7 +100,7 @@ def test_second_agent_process_refuses_to_run(world):
     assert world.paths.state.read_text() == before
 
 
-@pytest.mark.parametrize("argv", [["fly"], ["leave", "now"], ["--help"]])
+@pytest.mark.parametrize("argv", [["fly"], ["install", "now"], ["--help"]])
 def test_help_and_unknown_arguments_print_usage(world, argv):
     result = world.run(*argv)
     published = result.journal if argv == ["--help"] else result.errors

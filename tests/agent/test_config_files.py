@@ -161,10 +161,9 @@ def test_all_valid_timings_satisfy_protocol_inequalities():
 def test_configuring_a_service_extends_vote_duration(tmp_path):
     paths = loader.Paths(str(tmp_path))
     paths.loader_conf.parent.mkdir(parents=True)
-    paths.loader_conf.write_text("[loader]\nstop_seconds = 5\n")
+    paths.loader_conf.write_text("[loader]\nlook_seconds = 20\nstop_seconds = 5\n")
     without_key = loader.derive_timing(20, 20, 5)
     paths.agent_unit.parent.mkdir(parents=True)
-    paths.agent_unit.write_text("Type=oneshot\n")
     assert loader.load_effective_settings(paths, None).timing == without_key
     joined = paths.agent_unit.parent / "active.target.wants"
     joined.mkdir()
