@@ -67,6 +67,7 @@ if "promote" in sys.argv:
     controller.status = found
     controller.open_start_guard(7)
 """
+SYSTEMCTL = '#!/bin/sh\n[ ! -e {root}/mute ] && exec /usr/bin/systemctl --user "$@"\n'
 # Freeze the file system, as a VM backup does.
 FREEZE = """truncate -s 4M $1/disk; mkfs.ext4 -q $1/disk; mount -o loop $1/disk $1/html
 touch $1/html/probe.html; fsfreeze -f $1/html
@@ -154,6 +155,9 @@ touch /run/bootstrap/leaving
 systemctl start --no-block --job-mode=replace-irreversibly shutdown.target"""
 OWN_SLICE = "[Service]\nSlice=shop-jobs.slice\n"
 HANG = "kill -STOP $manager; (sleep 4; kill -CONT $manager) &"
+# No request to stop reaches systemd in the first moment after this hang.
+LONG_HANG = """kill -STOP $manager; touch $1/mute
+(sleep 6; kill -CONT $manager; sleep 0.5; rm $1/mute) &"""
 WRITER = {"writer.service": PART + "[Service]\n" + LOOP}
 CASES = {
     "ignores SIGTERM": Case(WRITER, overran="writer.service lease"),
@@ -223,7 +227,7 @@ CASES = {
             "ExecStart=/bin/touch {root}/runs\n",
             "late.service.d/slice.conf": OWN_SLICE,
         },
-        meanwhile=HANG.replace("sleep 4", "sleep 6"),
+        meanwhile=LONG_HANG,
         is_queried=False,
     ),
     "unit of the same template outside the service": Case(
@@ -299,7 +303,7 @@ def write_case(tmp_path, case):
     files = {f"units/{name}.target": "[Unit]\n" for name in TARGETS}
     files |= {f"units/{name}": text.format(**places) for name, text in case.units.items()}
     files |= {"clients.py": CLIENTS, "look.py": QUERY_SERVICE, "html/probe.html": ""}
-    files["bin/systemctl"] = '#!/bin/sh\nexec /usr/bin/systemctl --user "$@"\n'
+    files["bin/systemctl"] = SYSTEMCTL.format(**places)
     # A user manager nests its slices.
     script = replace_once(STOP, "groups=active", "groups=manager/active")
     script = replace_once(script, "slice /sys/fs/cgroup", "slice /sys/fs/cgroup/manager")
