@@ -16,7 +16,7 @@ def list_lines(content):
 
 
 def test_job_gets_its_variables_and_the_launcher_does_not(tmp_path):
-    text = f"A = 'x  y'\nBASH_ENV=/none\nHOME={tmp_path}\n 5 4 * * 1 app echo \"$A\" \\%d $PWD%in"
+    text = f"A = 'x  y'\nBASH_ENV=/none\nHOME={tmp_path}\n 5 4 * * 1 app echo \"$A \\%d\" $PWD%in"
     files = cron.convert_cron_file(PATH, text.encode())
     mail, job = list_lines(files.pop(PATH))
     ((script_path, script),) = files.items()
