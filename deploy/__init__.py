@@ -5,6 +5,9 @@ from pathlib import Path
 PROJECT_NAME = "azure-active-passive-cluster"
 """The name that identifies this project's directories, control groups, tags and pages."""
 
+LAB_CLUSTER_NAME = "lab"
+"""The cluster name in the lab's signed releases."""
+
 LAB_STATE_DIR = Path(f"/run/{PROJECT_NAME}/lab")
 """Holds all files of a running lab. `lab down` removes it."""
 

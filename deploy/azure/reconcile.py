@@ -35,7 +35,6 @@ from deploy.azure.inventory import (
     build_settings_tags,
     determine_deferred_settings,
     has_owner_tag,
-    inspect_agent_upgrade,
     inspect_resources,
     is_provisioned,
 )
@@ -53,6 +52,7 @@ from deploy.azure.resources import (
     has_identity,
 )
 from deploy.azure.response_check import translate_decode_errors
+from deploy.publishing import ReleaseChange, review_and_publish
 from deploy.release.edit import (
     build_agent,
     describe_release_changes,
@@ -65,12 +65,10 @@ from deploy.release.publish import (
     fetch_latest_release,
     find_outdated_files,
     load_cached_release,
-    publish_release,
     upload_changed_files,
 )
 from deploy.release.published_secrets import compare_applications
 from deploy.release.signing import compute_key_fingerprint
-from deploy.release.site_directories import validate_files_not_deleted
 
 CONCURRENT_CHANGE_MESSAGE = (
     "Another `azure up` changed the resource group at the same time. Run `$ azure up` again."
@@ -577,25 +575,16 @@ def publish_cluster_release(cluster: AzureCluster) -> None:
             cluster.latest_release = fetch_latest_release(
                 site, load_cached_release(state_path), cluster.get_allowed_signers()
             )
-            if cluster.latest_release:
-                inspect_agent_upgrade(cluster, is_site_readable=True)
         if cluster.site_error:
             determine_deferred_settings(cluster)
         draft = cluster.build_next_release()
         # A draft is expected here, because earlier steps have assigned all addresses.
         if draft:
-            agent_code = build_agent()
             files = draft.encrypt_files(cluster.state_dir.key_file)
-            validate_files_not_deleted(site, state_path, draft.release, agent_code, files)
-            publication = publish_release(
-                site,
-                cluster.latest_release,
-                draft.release,
-                key=cluster.signing_key,
-                now=time.time(),
-                code=agent_code,
-                files=files,
-                folder=state_path,
-                report=cluster.report_upload,
+            change = ReleaseChange(
+                site, cluster.latest_release, draft.release, state_path, has_agent=True, files=files
+            )
+            publication = review_and_publish(
+                change, key=cluster.signing_key, now=time.time(), report=cluster.report_upload
             )
             cluster.latest_release = publication.after

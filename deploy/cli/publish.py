@@ -4,7 +4,7 @@ from pathlib import Path
 
 import click
 
-from deploy import CommandError
+from deploy import LAB_STATE_DIR, CommandError
 from deploy.cli.cluster_selection import (
     CLUSTER_ENV_VAR,
     resolve_cluster_for_directory,
@@ -12,8 +12,17 @@ from deploy.cli.cluster_selection import (
 )
 from deploy.cli.options import PATH_TYPE, key_option
 from deploy.cluster.settings import SETTINGS_FILE
-from deploy.operations.change.apply_release import ClusterSession, OperatorSession
-from deploy.operations.publish.to_cluster import publish_to_cluster
+from deploy.operations.change.apply_release import (
+    ClusterSession,
+    OperatorSession,
+    require_root_for_lab,
+)
+from deploy.operations.lab.new_release import adapt_settings_to_lab, prepare_lab_for_version
+from deploy.operations.publish.to_cluster import (
+    PublishOptions,
+    load_validated_settings,
+    publish_to_cluster,
+)
 from deploy.operations.publish.to_directory import publish_to_directory
 from deploy.release.publish import DirectorySite
 
@@ -110,17 +119,22 @@ def publish_command(
             "--strict cannot be combined with --installed, because such a version has no trial."
             " Omit one of the two options."
         )
+    options = PublishOptions(
+        load_validated_settings(config),
+        config,
+        nodes_info,
+        is_installed=installed,
+        is_key_trusted=bool(cluster),
+        is_strict=strict,
+    )
     if directory:
         state_dir = resolve_cluster_for_directory(cluster, config) if cluster else None
         site = DirectorySite(directory)
-        publish_to_directory(OperatorSession(key, as_json), site, state_dir, nodes_info, config)
-    else:
-        session = ClusterSession(key, as_json, select_cluster_for_publish(cluster, config))
-        publish_to_cluster(
-            session,
-            nodes_info,
-            config,
-            installed=installed,
-            is_key_trusted=bool(cluster),
-            is_strict=strict,
-        )
+        publish_to_directory(OperatorSession(key, as_json), site, state_dir, options)
+        return
+    session = ClusterSession(key, as_json, select_cluster_for_publish(cluster, config))
+    require_root_for_lab(session.state_dir)
+    if config and session.state_dir == LAB_STATE_DIR:
+        settings = adapt_settings_to_lab(options.settings)
+        options = options._replace(settings=settings, prepare_nodes=prepare_lab_for_version)
+    publish_to_cluster(session, options)

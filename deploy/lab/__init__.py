@@ -7,16 +7,15 @@ needs. If one of them is already in use, change it below, or in nodes_info.json 
 
 from pathlib import Path
 
+from deploy import LAB_CLUSTER_NAME as LAB_CLUSTER_NAME
 from deploy import LAB_STATE_DIR as LAB_STATE_DIR
 from deploy import PROJECT_NAME
-
-LAB_CLUSTER_NAME = "lab"
-"""The cluster name in the lab's signed releases."""
+from deploy.util.checkout import SAMPLE_BOOTSTRAP_URL, SAMPLE_NETWORK, SAMPLE_WEB_SITE_IP
 
 LAB_CACHE_DIR = Path(f"/var/cache/{PROJECT_NAME}")
 """Holds the root file systems, which are built once. `lab down` keeps it."""
 
-PUBLIC_NETWORK = "198.51.100.0/24"
+PUBLIC_NETWORK = SAMPLE_NETWORK
 """The network of the nodes' public addresses."""
 NAT_GATEWAY_IP = "198.51.100.254"
 """The source address of outbound traffic from nodes that have no public address."""
@@ -24,9 +23,9 @@ OPERATOR_IP = "203.0.113.254"
 """The host's address in the lab. The firewall rules treat it as the operator's address."""
 FABRIC_IP = "203.0.113.1"
 """The address of the router that stands in for Azure's network, as seen from the host."""
-WEB_SITE_IP = "203.0.113.10"
+WEB_SITE_IP = SAMPLE_WEB_SITE_IP
 PROXY_ADDRESS = f"{WEB_SITE_IP}:3128"
-BOOTSTRAP_URL = f"http://{WEB_SITE_IP}/bootstrap"
+BOOTSTRAP_URL = SAMPLE_BOOTSTRAP_URL
 LOAD_BALANCER_IP = "203.0.113.20"
 COLLECTOR_IP = "203.0.113.30"
 """The address of the server that records the demo service's writes."""

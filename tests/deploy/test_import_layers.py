@@ -50,6 +50,7 @@ LAYERS = {
     "status: explaining": ("deploy.status.explaining",),
     "status: judging": ("deploy.status.judging",),
     "status: history": ("deploy.status.history",),
+    "publishing a release": ("deploy.publishing",),
     "back ends": ("deploy.azure", "deploy.lab", "deploy.lab.variants"),
     "display": ("deploy.display",),
     "workflows: Azure": ("deploy.operations", "deploy.operations.azure"),
@@ -149,6 +150,18 @@ def test_module_respects_import_layers(name):
 def test_task_imports_no_other_task(name):
     tasks = find_dependencies(name, read_imports(name)).intersection(TASK_FOLDERS)
     assert [task for task in tasks if not name.startswith(task)] == []
+
+
+@pytest.mark.parametrize("name", [name for name in MODULES if ".operations.publish." in name])
+def test_publish_does_not_import_the_lab(name):
+    dependencies = find_dependencies(name, read_imports(name))
+    assert dependencies.isdisjoint({"deploy.lab", "deploy.operations.lab"})
+
+
+def test_only_one_module_signs_and_uploads_releases():
+    """Any other caller would bypass the rules for all releases, such as the upgrade guard."""
+    function = "deploy.release.publish.publish_release"
+    assert [name for name in MODULES if function in read_imports(name)] == ["deploy.publishing"]
 
 
 @pytest.mark.parametrize("package", ["deploy/operations", "deploy/status"])

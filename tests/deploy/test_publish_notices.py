@@ -7,6 +7,7 @@ import pytest
 
 from deploy import CommandError
 from deploy.lab.state import Lab, build_lab_plan
+from deploy.operations.change.apply_release import NEW_AGENT_NOTICE
 from deploy.operations.publish import to_cluster as publish
 from deploy.release import edit
 from tests.deploy.support import fake_cluster
@@ -23,11 +24,11 @@ def publish_text(cluster, text):
 
 @pytest.mark.slow
 def test_new_agent_is_announced_before_the_release_is_signed(cluster, monkeypatch):
-    assert publish.NEW_AGENT_NOTICE not in publish_text(cluster, "scheduled_events = false")
+    assert NEW_AGENT_NOTICE not in publish_text(cluster, "scheduled_events = false")
     for module in (edit, publish):
         monkeypatch.setattr(module, "build_agent", lambda: fake_cluster.AGENT + b"# newer\n")
     output = publish_text(cluster, "scheduled_events = true")
-    assert output.splitlines()[0] == publish.NEW_AGENT_NOTICE
+    assert output.splitlines()[0] == NEW_AGENT_NOTICE
 
 
 @pytest.mark.slow

@@ -21,6 +21,7 @@ from deploy.operations.change.apply_release import (
 from deploy.operations.change.release_site import open_release_site
 from deploy.operations.change.signing_key import read_key_setting
 from deploy.operations.nodes.access import NodeAccess, call_nodes, validate_majority
+from deploy.publishing import ReleaseChange
 from deploy.release.application_files import (
     decrypt_checksums,
     get_application_file_path,
@@ -240,15 +241,8 @@ def install_signing_key(session: ClusterSession, cluster: RunningCluster) -> Non
         )
         validate_majority(cluster.release, names, outcome=outcome)
         release = add_signer(drop_expired_directives(previous.release, session.now()), public_key)
-        publication = announce_and_publish(
-            session,
-            site,
-            previous,
-            release,
-            key=key,
-            folder=session.state_dir,
-            installed_signer=line,
-        )
+        change = ReleaseChange(site, previous, release, session.state_dir, installed_signer=line)
+        publication = announce_and_publish(session, change, key)
     for name in release.nodes:
         if name not in names:
             session.echo(

@@ -35,6 +35,7 @@ from deploy.operations.nodes.access import (
     open_node_access,
     validate_majority,
 )
+from deploy.publishing import ReleaseChange
 from deploy.release.application_files import encrypt_application_files, renew_salt
 from deploy.release.edit import drop_expired_directives, reencrypt_release, validate_may_sign
 from deploy.release.publish import ReleaseSite, download_application_files
@@ -101,9 +102,8 @@ def replace_cluster_key(session: ClusterSession) -> KeyReplacement:
             )
             require_working_quorum(release, names, NodeMilestone.HAS_KEY)
             session.echo(f"Added the new cluster key to {', '.join(names)}.")
-            publication = announce_and_publish(
-                session, site, previous, release, key=signing_key, folder=state.path, files=files
-            )
+            change = ReleaseChange(site, previous, release, state.path, files=files)
+            publication = announce_and_publish(session, change, signing_key)
     release = publication.after.release
     write_key_file(state.key_file, new_key)
 

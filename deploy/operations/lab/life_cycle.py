@@ -70,24 +70,21 @@ from deploy.operations.lab.rollout import (
     follow_rollout,
     is_rollout_complete,
 )
+from deploy.publishing import ReleaseChange, ReleaseReview, review_agent, review_and_publish
 from deploy.release.application import build_application_files
 from deploy.release.edit import (
     build_agent,
     build_first_release,
     build_next_release,
-    drop_expired_directives,
-    find_release_changes,
     set_agent_and_addresses,
 )
 from deploy.release.publish import (
     DirectorySite,
-    cache_release,
     fetch_and_cache_release,
     load_cached_release,
-    publish_release,
     read_unverified_release,
 )
-from deploy.release.published_secrets import compare_applications, review_secrets
+from deploy.release.published_secrets import review_secrets
 from deploy.release.signing import (
     ensure_generated_key,
     find_signing_key,
@@ -95,7 +92,6 @@ from deploy.release.signing import (
     read_public_key,
 )
 from deploy.status.judging.cluster_view import poll_cluster_views
-from deploy.status.judging.upgrade_guard import validate_agent_upgrade
 from deploy.status.reading.fetch import load_cluster_endpoints
 from deploy.util.checkout import CHECKOUT_DIR, DEFAULT_NODES_FILE
 from deploy.util.files import format_json
@@ -267,8 +263,7 @@ def bring_up_lab(lab: Lab) -> None:
     """Create any missing images, network, services and nodes of the lab, and wait for the boot."""
     if not (lab.bare or lab.commit):  # `lab up` publishes no agent to these.
         site = DirectorySite(cloud_services.LAB_SITE_DIR)
-        for warning in validate_agent_upgrade(site, read_unverified_release(site), LAB_STATE_DIR):
-            console.print(warning)
+        review_agent(site, read_unverified_release(site), LAB_STATE_DIR)
     network.validate_addresses_unused(lab.plan)
     ensure_boot_images(lab.suite, machines=bool(lab.machines))
     mount_lab_memory()
@@ -333,23 +328,23 @@ def publish_lab_release(lab: Lab) -> Release:
     names = settings.explicit_names & {*LIVE_SETTINGS, "notify", "setup"}
     settings = replace(settings, explicit_names=names)
     draft = build_next_release(release, settings, lab.setup, LAB_STATE_DIR / "cluster.key")
-    release = draft.release
-    if previous:
-        current = drop_expired_directives(previous.release, now)
-        for name, change in find_release_changes(current, release).items():
-            if name in list_settings(Delivery.AT_ONCE):
-                console.print(f"Changing a setting on all nodes at once: {change}")
-            else:
-                console.print(f"Rolling out a change to one node at a time: {change}")
-        for change in compare_applications(current, release, LAB_STATE_DIR / "cluster.key").lines:
-            console.print(change)
-
     files = draft.encrypt_files(LAB_STATE_DIR / "cluster.key")
-    published = publish_release(
-        site, previous, release, key=key, now=now, code=build_agent(), files=files
+    change = ReleaseChange(
+        site, previous, draft.release, LAB_STATE_DIR, has_agent=True, files=files
     )
-    cache_release(LAB_STATE_DIR, published.after)
-    return published.after.release
+    announce = print_lab_changes if previous else lambda _review: None
+    return review_and_publish(change, key=key, now=now, announce=announce).after.release
+
+
+def print_lab_changes(review: ReleaseReview) -> None:
+    """Print what a release changes in the running lab, and how each change reaches the nodes."""
+    for name, change in review.changes.items():
+        if name in list_settings(Delivery.AT_ONCE):
+            console.print(f"Changing a setting on all nodes at once: {change}")
+        else:
+            console.print(f"Rolling out a change to one node at a time: {change}")
+    for line in (*review.application.lines, *review.threats_to_stop, *review.warnings):
+        console.print(line)
 
 
 def ensure_network(lab: Lab) -> None:

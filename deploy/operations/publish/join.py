@@ -21,10 +21,11 @@ from deploy.cloud_init import ENABLE_DISK_COMMANDS, PRIVATE_FILE_MODES, render_f
 from deploy.cluster.nodes_info import NodesInfo, read_nodes, read_nodes_info
 from deploy.cluster.plan import Plan, build_plan
 from deploy.cluster.ports import HTTP_PORT
-from deploy.cluster.settings import SETTINGS_FILE, Settings, load_settings
+from deploy.cluster.settings import SETTINGS_FILE, Settings
 from deploy.cluster.traffic_manager import TRAFFIC_MANAGER_DOMAIN, build_traffic_manager_template
 from deploy.display.plan import describe_required_disk
 from deploy.operations.change.apply_release import OperatorSession
+from deploy.operations.publish.to_cluster import PublishOptions, load_validated_settings
 from deploy.operations.publish.to_directory import publish_to_directory
 from deploy.release.application import build_application_files
 from deploy.release.edit import validate_key_is_current
@@ -61,7 +62,7 @@ DNS_STEP_MESSAGE = """\
 
 def prepare_join(nodes_file: Path, balancer: str, config: Path | None, *, signing_key: str) -> None:
     """Publish a release for existing VMs, write their join scripts, and print the next steps."""
-    settings = load_settings(config, {})
+    settings = load_validated_settings(config)
     nodes = read_nodes_info(nodes_file, settings.peer_address)
     plan = build_plan(settings, read_nodes(nodes_file), network="")
     state = get_state_dir(settings.name)
@@ -90,8 +91,7 @@ def prepare_join(nodes_file: Path, balancer: str, config: Path | None, *, signin
         session,
         DirectorySite(state.site_dir),
         state.path,
-        nodes_file,
-        config,
+        PublishOptions(settings, config, nodes_file),
         with_application=has_published_application,
         is_join=True,
     )

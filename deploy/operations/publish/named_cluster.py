@@ -17,14 +17,13 @@ from agent.config.release import Release
 from deploy import CommandError
 from deploy.cluster.nodes_info import NodesInfo, read_nodes_info
 from deploy.cluster.settings import SETTINGS_FILE, Settings
-from deploy.lab import BOOTSTRAP_URL, PUBLIC_NETWORK
 from deploy.operations.change.signing_key import resolve_signing_key
 from deploy.release.edit import (
     redact_subscription_ids,
     validate_same_members,
 )
 from deploy.state_dir import StateDir, get_state_dir
-from deploy.util.checkout import DEFAULT_NODES_FILE
+from deploy.util.checkout import DEFAULT_NODES_FILE, SAMPLE_BOOTSTRAP_URL, SAMPLE_NETWORK
 from deploy.util.environment import quote_path
 from deploy.util.files import expand_user_path, is_writable
 
@@ -57,7 +56,7 @@ class NamedCluster:
         if not has_lab_addresses(nodes):  # The operator has edited the sample.
             return nodes
         url = bootstrap_url or self.find_own_bootstrap_url()
-        if url and url != BOOTSTRAP_URL:
+        if url and url != SAMPLE_BOOTSTRAP_URL:
             raise CommandError(
                 f"The nodes that download their releases from {url} are unknown. List their names"
                 f" and addresses in {NODES_FILE_NAME}, or give another file with --nodes-info. See"
@@ -118,7 +117,7 @@ class NamedCluster:
         if url := self.find_own_bootstrap_url():
             return url
         if has_lab_addresses(nodes):
-            return BOOTSTRAP_URL
+            return SAMPLE_BOOTSTRAP_URL
         raise CommandError(
             f"The release web site of cluster {self.settings.name} is unknown. Set web_site in"
             f" {SETTINGS_FILE} to the URL of your web server, such as https://releases.example.com,"
@@ -166,5 +165,5 @@ class NamedCluster:
 
 def has_lab_addresses(nodes: NodesInfo) -> bool:
     """Return whether all nodes are in the lab's network, as those of the sample node list are."""
-    prefix = PUBLIC_NETWORK.removesuffix("0/24")
+    prefix = SAMPLE_NETWORK.removesuffix("0/24")
     return all(entry["public_ip"].startswith(prefix) for entry in nodes.values())

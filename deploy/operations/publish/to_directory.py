@@ -9,28 +9,26 @@ from pathlib import Path
 import click
 
 from agent.config.release import Release
-from deploy import CommandError
+from deploy import LAB_STATE_DIR, CommandError
 from deploy.cluster.nodes_info import read_nodes_info
 from deploy.cluster.settings import SETTINGS_FILE, Settings
-from deploy.lab import LAB_STATE_DIR
 from deploy.operations.change.apply_release import OperatorSession, announce_and_publish
 from deploy.operations.change.undelivered_settings import describe_undelivered_settings
 from deploy.operations.publish.named_cluster import NamedCluster
 from deploy.operations.publish.site_owner import find_site_owner
 from deploy.operations.publish.to_cluster import (
+    PublishOptions,
     apply_config_file,
     describe_wrong_key,
-    guard_agent_upgrade,
     lacks_key_for_application,
-    load_validated_settings,
     prepare_agent_update,
     prepare_first_release,
     record_published_nodes,
     validate_config_fits_cluster,
 )
+from deploy.publishing import ReleaseChange
 from deploy.release.edit import (
     APPLICATION_SETTINGS,
-    build_agent,
     has_service_config,
     is_allowed_signer,
 )
@@ -54,8 +52,7 @@ def publish_to_directory(
     session: OperatorSession,
     site: DirectorySite,
     state_dir: Path | None,
-    nodes_info: Path | None,
-    config: Path | None,
+    options: PublishOptions,
     *,
     with_application: bool = True,
     is_join: bool = False,
@@ -68,7 +65,7 @@ def publish_to_directory(
     - The cluster key is compared with the release even if `state_dir` is given.
     - A key that does not fit is always an error, because the scripts of `join` contain it.
     """
-    settings = load_validated_settings(config, {})
+    settings, config, nodes_info = options.settings, options.config, options.nodes_info
     if not with_application:
         settings = omit_application(settings, ["setup"])
     try:
@@ -82,7 +79,6 @@ def publish_to_directory(
         else:
             destination = open_one_directory(state, site, warn)
         previous = fetch_and_cache_release(destination, folder, key)
-        guard_agent_upgrade(destination, previous, folder)
         release, settings, warnings = prepare_release(
             session, cluster, site, previous, nodes_info=nodes_info, key=key
         )
@@ -96,16 +92,13 @@ def publish_to_directory(
         for warning in warnings:
             click.echo(warning, err=True)
         draft = apply_config_file(release, config or SETTINGS_FILE, settings, key_dir)
+        files = draft.encrypt_files(StateDir(key_dir or Path()).key_file)
+        change = ReleaseChange(
+            destination, previous, draft.release, folder, has_agent=True, files=files
+        )
+        has_unapplied_input = bool(warnings) or lacks_key_for_application(settings, key_dir)
         publication = announce_and_publish(
-            session,
-            destination,
-            previous,
-            draft.release,
-            key=key,
-            code=build_agent(),
-            files=draft.encrypt_files(StateDir(key_dir or Path()).key_file),
-            folder=folder,
-            has_unapplied_input=bool(warnings) or lacks_key_for_application(settings, key_dir),
+            session, change, key, has_unapplied_input=has_unapplied_input
         )
     except OSError as error:
         raise CommandError(f"Could not write the release to {site.location}: {error}.") from error
@@ -171,8 +164,7 @@ def name_new_cluster(cluster: NamedCluster) -> Settings:
     name = state.path.name
     if state.path != get_state_dir(name).path or name == cluster.settings.name:
         return cluster.settings
-    if "name" in cluster.settings.explicit_names:
-        validate_config_fits_cluster(cluster.config or SETTINGS_FILE, name)
+    validate_config_fits_cluster(cluster.settings, cluster.config or SETTINGS_FILE, name)
     return replace(cluster.settings, name=name)
 
 
@@ -186,7 +178,7 @@ def select_settings_to_publish(
     settings = cluster.settings
     if cluster.config:
         state_dir = cluster.state.path if cluster.state else None
-        validate_config_fits_cluster(cluster.config, release.cluster, state_dir)
+        validate_config_fits_cluster(settings, cluster.config, release.cluster, state_dir)
         settings = replace(settings, name=release.cluster)
         if not cluster.state:
             return settings, []

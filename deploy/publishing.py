@@ -1,0 +1,126 @@
+"""Publish a change of a cluster's release, by the same rules on Azure, in the lab and elsewhere.
+
+Every command publishes through `review_and_publish`. A rule for all releases belongs in
+`review_change`, and a rule about replacing the agent in `review_agent`.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from agent.config.release import Release
+from deploy.release.edit import build_agent, drop_expired_directives, find_release_changes
+from deploy.release.publish import (
+    AGENT_DOWNGRADE_WARNING,
+    Publication,
+    ReleaseSite,
+    SignedRelease,
+    UploadReporter,
+    cache_release,
+    ignore_progress,
+    is_agent_downgrade,
+    publish_release,
+)
+from deploy.release.published_secrets import ApplicationChanges, compare_applications
+from deploy.release.service_stop import describe_threats_to_stop, get_service_stop
+from deploy.release.site_directories import validate_files_not_deleted
+from deploy.state_dir import StateDir
+from deploy.status.judging.upgrade_guard import validate_agent_upgrade
+
+
+class ReleaseChange(NamedTuple):
+    """A release that is to follow the latest one on a site."""
+
+    site: ReleaseSite
+    previous: SignedRelease | None
+    release: Release
+    folder: Path | None  # This is the cluster's state directory.
+    has_agent: bool = False  # Whether the release names this installation's agent.
+    files: Mapping[str, bytes] = {}  # The other files to upload, by site path.
+    # A line that the nodes have in `allowed_signers`, although `previous` lacks it.
+    installed_signer: str = ""
+
+    @property
+    def code(self) -> bytes | None:
+        """The agent to upload, if any."""
+        return build_agent() if self.has_agent else None
+
+
+class ReleaseReview(NamedTuple):
+    """What the operator should learn before a release is signed."""
+
+    changes: dict[str, str]  # A line for each part of the release that changes, by its name.
+    replaces_agent: bool
+    application: ApplicationChanges
+    threats_to_stop: list[str]
+    warnings: list[str]
+
+
+def review_and_publish(
+    change: ReleaseChange,
+    *,
+    key: Path,
+    now: float,
+    announce: Callable[[ReleaseReview], None] = lambda _review: None,
+    report: UploadReporter = ignore_progress,
+) -> Publication:
+    """Review a change, and then sign, upload and cache its release. Raises `CommandError`.
+
+    `announce` gets the review before anything is written, and may raise an error to prevent that.
+    """
+    announce(review_change(change, now))
+    publication = publish_release(
+        change.site,
+        change.previous,
+        change.release,
+        key=key,
+        now=now,
+        code=change.code,
+        files=change.files,
+        folder=change.folder,
+        installed_signer=change.installed_signer,
+        report=report,
+    )
+    cache_release(change.folder, publication.after)
+    return publication
+
+
+def review_change(change: ReleaseChange, now: float) -> ReleaseReview:
+    """Return what a change would do, or raise `CommandError` if it must not be published."""
+    site, release, folder = change.site, change.release, change.folder
+    previous = change.previous.release if change.previous else None
+    warnings = review_agent(site, previous, folder) if change.has_agent else []
+    validate_files_not_deleted(site, folder, release, change.code, change.files)
+    in_effect = drop_expired_directives(previous, now) if previous else None
+    return ReleaseReview(
+        changes=find_release_changes(in_effect, release),
+        replaces_agent=bool(previous and previous.files != release.files),
+        application=compare_applications(previous, release, StateDir(folder or Path()).key_file),
+        threats_to_stop=list(describe_threats_to_stop(in_effect, release)),
+        warnings=[*warnings, *describe_lost_standbys(previous, release)],
+    )
+
+
+def review_agent(
+    site: ReleaseSite | None, previous: Release | None, folder: Path | None
+) -> list[str]:
+    """Return warnings about giving a cluster this installation's agent, or raise `CommandError`.
+
+    A command that changes other things before it publishes must also call this first. `site` is
+    None if it cannot be read.
+    """
+    warnings = validate_agent_upgrade(site, previous, folder)
+    if site and previous and is_agent_downgrade(site, previous, build_agent()):
+        warnings.append(AGENT_DOWNGRADE_WARNING)
+    return warnings
+
+
+def describe_lost_standbys(previous: Release | None, release: Release) -> Iterator[str]:
+    """Yield a warning if a release leaves no standby node."""
+    undrained_nodes = [name for name in release.nodes if name not in release.drained]
+    has_drain_changed = previous is None or previous.drained != release.drained
+    if len(undrained_nodes) == 1 and has_drain_changed and not get_service_stop(release):
+        yield (
+            f"warning: all nodes except {undrained_nodes[0]} are drained. If {undrained_nodes[0]}"
+            " fails, no other node can take over."
+        )
