@@ -1,42 +1,26 @@
 """Tests that clusters created by earlier releases keep their settings when defaults change."""
 
 import json
-import os
 
 import pytest
 
 from tests.azure.support.helpers import list_mutations, run_up, take_snapshot
+from tests.azure.support.released_commands import released
 from tests.azure.support.scenarios import PRIVATE_SETTINGS
 from tests.azure.support.templates import deploy_template, generate_template
 from tests.support.messages import assert_names
-from tests.support.released import extract_release
+from tests.support.released import PREVIOUS_RELEASE
 
-OLD_COMMITS = ("771115e", "d55b3de")
-# These releases create VMs in threads, where the SDK's models race. Avoid thread switches.
-OLD_RELEASE_SCRIPT = """import runpy, sys
-sys.setswitchinterval(100)
-runpy.run_module("deploy", run_name="__main__", alter_sys=True)"""
+__all__ = ["released"]  # Makes the fixture available here.
 
 
-@pytest.fixture(params=OLD_COMMITS)
-def old_cluster(operator, request):
+@pytest.fixture(params=["0.4.0", "0.6.0"])
+def old_cluster(operator, released, request):
     """Return an operator whose cluster an earlier release created in its default region."""
-    extract_release(request.param, operator.folder / "released")
     operator.write_settings(**PRIVATE_SETTINGS)
-    azure = operator.azure
-    current_environment = operator.environment
-    azure.is_new_region = True  # 771115e used the SDK's newest API versions.
-    azure.closed_regions = ()
-    operator.environment = current_environment | {
-        "PYTHONPATH": os.fspath(operator.folder / "released")
-    }
-    operator.run_python(
-        "-c", OLD_RELEASE_SCRIPT, *operator.build_arguments("up", "--yes")
-    ).expect_success()
-    operator.environment = current_environment
-    azure.is_new_region = False
-    azure.closed_regions = ("westeurope",)
-    azure.log.records.clear()
+    released.create_cluster(request.param)
+    released.run(PREVIOUS_RELEASE, "publish")
+    operator.azure.log.records.clear()
     return operator
 
 

@@ -20,20 +20,20 @@ from deploy.operations.change.apply_release import EXIT_NOT_APPLIED
 from deploy.release.application_files import decrypt_checksums, decrypt_secrets
 from deploy.release.edit import build_agent
 from deploy.release.signing import decrypt_text
+from tests.azure.support.released_commands import released
 from tests.support.messages import assert_names
+from tests.support.recordings import find_changes
 from tests.support.released import (
     BEFORE_SIGNED_RELEASES,
+    PREVIOUS_RELEASE,
     PREVIOUS_VERSION,
     RELEASES,
-    extract_source,
     is_at_least,
 )
 from tests.support.routes import make_nodes
 
-# The oldest releases create VMs in threads, where the SDK's models race. Avoid thread switches.
-RELEASED_COMMAND = """import runpy, sys
-sys.setswitchinterval(100)
-runpy.run_module("deploy", run_name="__main__", alter_sys=True)"""
+__all__ = ["released"]  # Makes the fixture available here.
+
 WEBHOOK = "https://127.0.0.1/hook"
 PASSWORD = b"the password\n"
 CHANGING_KEYS = {"files", "generation", "published", "drained", "settings", "allowed_signers"}
@@ -44,22 +44,6 @@ USUAL_VERSIONS = ("0.2.0", "0.9.0", "0.17.0", PREVIOUS_VERSION)
 @pytest.fixture
 def quick_openssl():
     """Let the commands encrypt as they do for users."""
-
-
-@pytest.fixture
-def run_released(operator, tmp_path_factory):
-    """Return a function that runs the command of a commit for the operator, with success."""
-
-    def run(commit, *arguments):
-        source = extract_source(commit, tmp_path_factory.getbasetemp())
-        today = operator.environment
-        operator.environment = today | {"PYTHONPATH": str(source)}
-        try:
-            return operator.run_python("-c", RELEASED_COMMAND, *arguments).expect_success()
-        finally:
-            operator.environment = today
-
-    return run
 
 
 def write_project(operator, version):
@@ -119,16 +103,13 @@ def receive_release(operator, paths):
 )
 @pytest.mark.sample(None)
 @pytest.mark.rotating
-def test_cluster_of_a_release_keeps_everything(operator, run_released, version, monkeypatch):
+def test_cluster_of_a_release_keeps_everything(operator, released, version, monkeypatch):
     # The self-check of an agent would read this computer's /etc/bootstrap.
     monkeypatch.setattr(ReleaseClient, "run_self_check_of", lambda *_: None)
     azure = operator.azure
     cluster = ("--cluster", str(operator.state))
     write_project(operator, version)
-    azure.is_new_region = True  # The oldest releases use the SDK's newest API versions.
-    azure.closed_regions = ()
-    run_released(RELEASES[version], *operator.build_arguments("up", "--yes"))
-    azure.is_new_region = False
+    released.create_cluster(version)
     key = operator.key
     created = read_release(operator)
     resources = azure.snapshot()["resources"]
@@ -140,7 +121,7 @@ def test_cluster_of_a_release_keeps_everything(operator, run_released, version, 
         refusal = operator.deploy("publish", *cluster).expect_error()
         assert_names(refusal, version, PREVIOUS_VERSION)
         assert azure.web_files == site
-        run_released(RELEASES[PREVIOUS_VERSION], "publish", *cluster)
+        released.run(PREVIOUS_RELEASE, "publish", *cluster)
     change(operator, "publish")
 
     assert azure.web_files["bootstrap/loader.py"] == build_agent()
@@ -164,21 +145,21 @@ def test_cluster_of_a_release_keeps_everything(operator, run_released, version, 
         assert decrypt_secrets(release.application, node.cluster_key) == {"db-password": PASSWORD}
 
     operator.run("up", "--yes").expect_success()
-    assert azure.snapshot()["resources"] == resources
+    assert list(find_changes(azure.snapshot()["resources"], resources)) == []
 
 
-def test_unsigned_web_site_keeps_its_nodes(operator, run_released):
+def test_unsigned_web_site_keeps_its_nodes(operator, released):
     nodes = make_nodes({"node2": "127.40.0.12", "node1": "127.40.0.11", "node3": "127.40.0.13"})
     nodes_file = operator.folder / "vms.json"
     nodes_file.write_text(json.dumps(nodes))
     site = operator.folder / "www/bootstrap"
     publish = ("publish", "--to", str(site.parent), "--nodes-info", str(nodes_file))
-    run_released(BEFORE_SIGNED_RELEASES, *publish)
+    released.run(BEFORE_SIGNED_RELEASES, *publish)
     unsigned = {file.name: file.read_bytes() for file in site.iterdir()}
 
     assert_names(operator.deploy(*publish).expect_error(), PREVIOUS_VERSION)
     assert {file.name: file.read_bytes() for file in site.iterdir()} == unsigned
-    run_released(RELEASES[PREVIOUS_VERSION], *publish)
+    released.run(PREVIOUS_RELEASE, *publish)
     operator.deploy("publish", "--to", str(site.parent)).expect_success()
 
     assert (site / "loader.py").read_bytes() == build_agent()
