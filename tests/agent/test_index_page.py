@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.agent.support.world import wait_until
-from tests.support.http_server import Page, make_status_page, open_web_servers
+from tests.support.fake_status import make_raw_status_page
+from tests.support.http_server import Page, open_web_servers
 
 # One worker runs all these tests, so that the pages are rendered only once.
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("pages")]
@@ -57,7 +58,7 @@ def rendered(tmp_path_factory):
         for number, changes in enumerate(cases.values()):
             pages = {
                 "": Page(PAGE),
-                "status.json": make_status_page("node1", "active", peers=PEERS),
+                "status.json": make_raw_status_page("node1", "active", peers=PEERS),
                 "probe.html": Page(),
             } | changes
             site.pages |= {f"/{number}/{name}": page for name, page in pages.items()}
@@ -113,7 +114,7 @@ HISTORY = 'active": "node2"}\n7\n' + "".join(
 
 KNOWN_ROLES = {
     "with history": {
-        "status.json": make_status_page(
+        "status.json": make_raw_status_page(
             "node3",
             "passive",
             active="node1",
@@ -128,12 +129,12 @@ KNOWN_ROLES = {
         "probe.html": Page("", 404),
     },
     "with history and no active node": {
-        "status.json": make_status_page("node3", "passive", active=""),
+        "status.json": make_raw_status_page("node3", "passive", active=""),
         "history.jsonl": Page(HISTORY + format_failover(13).partition("\n")[0]),
         "probe.html": Page("", 404),
     },
     "active": {
-        "status.json": make_status_page(
+        "status.json": make_raw_status_page(
             "node1",
             "active",
             peers=PEERS,
@@ -149,22 +150,22 @@ KNOWN_ROLES = {
         )
     },
     "just booted": {
-        "status.json": make_status_page("node1", "passive", holding_seconds=100),
+        "status.json": make_raw_status_page("node1", "passive", holding_seconds=100),
         "probe.html": Page("not found", 404),
     },
     "without its service": {
-        "status.json": make_status_page(
+        "status.json": make_raw_status_page(
             "node1", "active", outage="node1 is active, but its service failed"
         )
     },
     "with a failed unit": {
-        "status.json": make_status_page(
+        "status.json": make_raw_status_page(
             "node1", "active", outage="a unit has failed", codes={"outage": {"code": "unserved"}}
         )
     },
-    "behind the load balancer": {"status.json": make_status_page("node2", "active")},
+    "behind the load balancer": {"status.json": make_raw_status_page("node2", "active")},
     "markup": {
-        "status.json": make_status_page(
+        "status.json": make_raw_status_page(
             "node1",
             "active",
             reason=MARKUP,
@@ -279,7 +280,7 @@ def respond_once(page):
 UNKNOWN_ROLES = {
     "failing runs": (
         {
-            "status.json": make_status_page(
+            "status.json": make_raw_status_page(
                 "node1", "passive", reason="node1 takes no part: why", fresh_seconds=0.1
             ),
             "probe.html": Page("", 404),
@@ -288,7 +289,7 @@ UNKNOWN_ROLES = {
     ),
     "stale status": (
         {
-            "status.json": make_status_page(
+            "status.json": make_raw_status_page(
                 "node1",
                 "active",
                 age_seconds=7,
@@ -302,7 +303,7 @@ UNKNOWN_ROLES = {
     ),
     "invalid fresh_seconds": (
         {
-            "status.json": make_status_page(
+            "status.json": make_raw_status_page(
                 "node1", "active", age_seconds=40, period_seconds="x", fresh_seconds="long"
             )
         },
@@ -322,12 +323,12 @@ UNKNOWN_ROLES = {
         "This node returned an invalid status.json.",
     ),
     "its clock was set back": (
-        {"status.json": make_status_page("node1", "active", age_seconds=-300)},
+        {"status.json": make_raw_status_page("node1", "active", age_seconds=-300)},
         "The status is dated in the future, so the node's clock was set back."
         " The last reported role was active: because node1",
     ),
     "status fails after one response": (
-        {"status.json": respond_once(make_status_page("node1", "active", period_seconds=4))},
+        {"status.json": respond_once(make_raw_status_page("node1", "active", period_seconds=4))},
         "Could not load status.json from this node (HTTP 500).",
     ),
 }
@@ -347,7 +348,7 @@ def test_index_page_abandons_and_retries_endless_status_request(tmp_path):
     """This test uses real time, because virtual time stops while a response is pending."""
     with open_web_servers() as web:
         site = web.site("127.0.0.1")
-        first = make_status_page("node1", "active", period_seconds=2, age_seconds=0)
+        first = make_raw_status_page("node1", "active", period_seconds=2, age_seconds=0)
         endless = Page("x" * 3000, pause_seconds=0.2)
 
         def wait_for_retry(_):

@@ -11,7 +11,8 @@ from deploy.release.signing import sign_data
 from tests.azure.support.helpers import create_cluster, run_up
 from tests.azure.support.scenarios import read_documented_role
 from tests.azure.support.templates import generate_template
-from tests.support.http_server import make_status_page, open_web_servers
+from tests.support.fake_status import make_status_page
+from tests.support.http_server import open_web_servers
 from tests.support.messages import assert_names
 from tests.support.ssh_keys import make_ssh_key
 

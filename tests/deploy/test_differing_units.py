@@ -2,6 +2,7 @@
 
 import pytest
 
+from agent.util.reason import Reason
 from tests.deploy.support import fake_nodes
 from tests.deploy.support.fake_nodes import NODES
 from tests.deploy.test_status_screen import list_commands, read_status
@@ -64,13 +65,17 @@ def test_failed_rollout_on_another_node_does_not_hide_the_difference(cluster):
     "fields",
     [
         {"application": "77aa0b1c"},
-        {"application_due": "the node is installing version 77aa0b1c"},
-        {"setup": "the setup script is running"},
+        {
+            "application_due": Reason(
+                "application_set_up", "the node is installing version 77aa0b1c"
+            )
+        },
+        {"setup": Reason("setup_unfinished", "the setup script is running")},
         {"version_hashes": {"key": "a1", "os": "newer debian"}},
         {"version_hashes": None},
         {"drained": True},
     ],
-    ids=["other version", "rollout", "replaced node", "other OS", "old agent", "drained"],
+    ids=["other version", "rollout", "replaced node", "other OS", "unknown OS", "drained"],
 )
 def test_node_that_is_meant_to_differ_causes_no_warning(cluster, fields):
     set_units(cluster, "node1", OLD)

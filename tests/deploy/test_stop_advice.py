@@ -8,6 +8,7 @@ import pytest
 from agent.service.diagnostics import HOLD_WARNING, describe_manual_stop
 from agent.util.json_codec import to_json
 from agent.util.node_warning import NodeWarning
+from agent.util.reason import Reason
 from deploy.cli.check import check_command
 from deploy.cli.status import history_command
 from deploy.operations.check.report import CheckFinding
@@ -91,7 +92,9 @@ class Phases:
     def recovered(self):
         self.held()
         fields = self.list_fields(is_held=False)
-        self.cluster.set_status("node1", "active", no_failover="All are drained", **fields)
+        self.cluster.set_status(
+            "node1", "active", no_failover=Reason("no_failover", "All are drained"), **fields
+        )
         self.cluster.serve("node1")
 
     def started_by_a_job(self):

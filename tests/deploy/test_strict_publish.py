@@ -12,6 +12,7 @@ import pytest
 from agent import __version__
 from agent.config.release import PreferredNode
 from agent.config.service_stop import ServiceStop
+from agent.util.reason import Reason
 from deploy import CommandError
 from deploy.operations.change import rollout_progress
 from deploy.operations.change.apply_release import ClusterSession, publish_change
@@ -56,7 +57,9 @@ class Project:
         return {"version": __version__, "application": self.version} | self.overrides(name)
 
     def report_waiting(self, _name=""):
-        return {"application": "", "application_due": f"version {self.version} is being installed"}
+        message = f"version {self.version} is being installed"
+        due = Reason("application_set_up", message, version=self.version)
+        return {"application": "", "application_due": due}
 
     def change_release(self, change):
         publish_change(ClusterSession("", False, self.cluster.state), change)

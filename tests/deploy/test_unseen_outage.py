@@ -6,6 +6,7 @@ import pytest
 
 from agent.util.json_codec import to_json
 from agent.util.node_warning import NodeWarning
+from agent.util.reason import Reason
 from deploy.operations.change import rollout_progress
 from deploy.status.judging.cluster_view import fetch_cluster_view
 from deploy.status.reading.fetch import load_cluster_endpoints
@@ -67,6 +68,6 @@ def test_outage_without_a_trial_causes_no_warning(follow_outage):
 
 
 def test_way_back_is_promised_if_the_node_sees_the_outage(follow_outage):
-    output = follow_outage((95, 0), outage="web.service is restarting")
+    output = follow_outage((95, 0), outage=Reason("unserved", "web.service is restarting"))
     assert "goes back" in output
     assert "trial cannot see" not in output

@@ -12,12 +12,8 @@ from deploy.status.judging.cluster_view import (
 from deploy.status.reading.fetch import FETCH_TIMEOUT_SECONDS, fetch_url, load_cluster_endpoints
 from tests.deploy.support import fake_nodes
 from tests.deploy.support.fake_nodes import serve_in_turn
-from tests.support.http_server import (
-    NOT_FOUND,
-    SILENT,
-    Page,
-    make_status_page,
-)
+from tests.support.fake_status import make_status_page
+from tests.support.http_server import NOT_FOUND, SILENT, Page
 
 cluster = fake_nodes.cluster
 

@@ -3,15 +3,14 @@
 It listens on one port of every loopback address, and each address has its own pages.
 """
 
-import json
 import socket
 import ssl
+import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta, timezone
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import NamedTuple
 
@@ -35,6 +34,10 @@ class Page:
 SILENT = Page(status=-1)
 CLOSES = Page(status=0)
 NOT_FOUND = Page("not found", 404)
+
+
+class InvalidFakeError(Exception):
+    """A fake was to send what the real system never does. This fails the test even in a handler."""
 
 
 class RecordedRequest(NamedTuple):
@@ -143,9 +146,12 @@ class _Server(ThreadingHTTPServer):
     def __init__(self):
         super().__init__(("", 0), _Handler)
         self.web = WebServers(self.server_address[1])
+        self.fake_errors = []
 
-    def handle_error(self, request, client_address):
-        pass  # Some tests disconnect on purpose.
+    def handle_error(self, _request, _client_address):
+        # Other errors are ignored, because some tests disconnect on purpose.
+        if isinstance(error := sys.exc_info()[1], InvalidFakeError):
+            self.fake_errors.append(error)
 
     def server_bind(self):
         # Listen on all loopback addresses, and on no others.
@@ -172,16 +178,5 @@ def open_web_servers(*certificate):
         server.shutdown()
         server.server_close()
         thread.join()
-
-
-def make_status_page(node, role, *, age_seconds=3, clock_seconds=0, **fields):
-    """Return a handler for a `status.json` that is `age_seconds` old, without None fields."""
-
-    def page(_):
-        now = datetime.now(timezone.utc) + timedelta(seconds=clock_seconds - age_seconds)
-        at = now.isoformat(timespec="milliseconds").replace("+00:00", "Z")
-        output = {"node": node, "role": role, "reason": f"because {node}", "at": at} | fields
-        output = {name: value for name, value in output.items() if value is not None}
-        return Page(json.dumps(output), clock_seconds=clock_seconds)
-
-    return page
+    if server.fake_errors:
+        raise server.fake_errors[0]

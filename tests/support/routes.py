@@ -29,8 +29,9 @@ from agent.util.paths import Paths
 from deploy.release.application_files import decrypt_checksums, decrypt_secrets
 from deploy.release.edit import build_agent
 from tests.docs.support.documents import CHECKOUT, read_document
+from tests.support.fake_status import make_status_page
 from tests.support.forked_commands import CLIENT_COMMAND, start_fork_server
-from tests.support.http_server import NOT_FOUND, Page, make_status_page, open_web_servers
+from tests.support.http_server import NOT_FOUND, Page, open_web_servers
 from tests.support.ssh_keys import make_ssh_key
 
 CLUSTER = "ledger"

@@ -320,7 +320,7 @@ def _explain_release_lag(node: NodeView, generation: int) -> str | None:
     """Return why a node has not applied release number `generation`, or None if it has."""
     release = node.release
     if release is None:
-        return "the agent is too old to support releases"
+        return "the node does not report its release"
     if release.effective_generation >= generation:
         return None
     if release.current_generation >= generation:

@@ -28,8 +28,9 @@ from tests.azure.support.fake_azure.rules import check_firewall
 from tests.azure.support.hints import build_endpoint_options
 from tests.docs.support.documents import read_document
 from tests.docs.support.workflow import STEPS, WORKFLOW, read_code_blocks
+from tests.support.fake_status import make_status_page
 from tests.support.forked_commands import start_fork_server
-from tests.support.http_server import NOT_FOUND, SILENT, Page, make_status_page, open_web_servers
+from tests.support.http_server import NOT_FOUND, SILENT, Page, open_web_servers
 from tests.support.routes import CLUSTER, COMMAND_SECONDS, write_program
 
 NODES = ("node1", "node2", "node3")

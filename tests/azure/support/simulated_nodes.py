@@ -20,7 +20,8 @@ from tests.agent.support.fake_clock import LONG
 from tests.azure.support.fake_azure import azure as fake_azure
 from tests.deploy.support.fake_cluster import parse_published
 from tests.deploy.support.fake_nodes import NODES
-from tests.support.http_server import CLOSES, NOT_FOUND, Page, make_status_page, open_web_servers
+from tests.support.fake_status import make_status_page
+from tests.support.http_server import CLOSES, NOT_FOUND, Page, open_web_servers
 
 ADDRESSES = {"node1": "127.0.0.11", "node2": "127.0.0.12", "node3": "127.0.0.13"}
 BALANCER_ADDRESS = "127.0.0.1"

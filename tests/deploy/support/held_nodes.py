@@ -11,10 +11,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from agent.application.failed_setup import FailedSetup
 from agent.config.release import Application
 from agent.config.service_stop import ServiceStop, read_service_stop
 from agent.protocol.rollout import APPLICATION_TRIAL_SECONDS
 from agent.util.json_codec import to_json
+from agent.util.reason import Reason
 from deploy.operations.change import rollout_progress
 from deploy.operations.change.apply_release import ClusterSession, publish_change
 from deploy.operations.nodes.access import NodeAccess, NodeAccessError
@@ -195,15 +197,30 @@ class HeldNodes:
                 "start_seconds": 2 * self.start_seconds,
                 "codes": {},
             }
+            if fields["role"] == "active":
+                fields["successors"] = self.list_successors(name, release)
             if stop.canary and self[stop.canary].installed == version:
                 fields["awaited_canary"] = stop.canary
             if node.proven != version:
                 fields["application_due"], reason = self.describe_rollout(node, version)
                 fields["codes"]["application_due"] = reason | {"version": version}
             if node.has_setup_failed:
-                fields |= {"setup": SETUP_ERROR, "unfit": SETUP_ERROR}
-                fields["codes"]["setup"] = {"code": "setup_failed"}
-            return fields if node.serves_from is None else fields | self.started_status
+                error = Reason("setup_failed", SETUP_ERROR)
+                fields |= {"setup": error, "unfit": Reason("not_set_up", SETUP_ERROR, error)}
+                fields["failed_setup"] = FailedSetup(node.attempt[0], bool(node.installs_until))
+                is_proven = any(peer.proven == version for peer in self.nodes.values())
+                fields["passed_over"] = is_proven and node.attempt[0] == version
+            if node.serves_from is None:
+                return fields
+            codes = fields["codes"] | self.started_status.get("codes", {})
+            return fields | self.started_status | {"codes": codes}
+
+    def list_successors(self, active, release):
+        return [
+            name
+            for name, node in self.nodes.items()
+            if name not in (active, *release.drained) and node.proven and not node.is_down
+        ]
 
     def describe_rollout(self, node, version):
         if self.failure:
