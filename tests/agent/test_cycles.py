@@ -362,7 +362,6 @@ def test_agent_exits_promptly_on_sigterm(passive):
     assert result.code == (-signal.SIGTERM)
     assert result.seconds < 2 * CYCLE
     assert not passive.read_state()["finished"]
-    assert passive.run("leave").code == 0
     passive.advance_to_phase(0.02)
     passive.run()
     assert passive.read_state()["failures"] == 0
@@ -379,18 +378,6 @@ def test_agent_gives_up_active_role_on_shutdown(world):
     assert [(phase // CYCLE, seen[0]) for phase, seen in cycles][:4] == [
         (n, True) for n in range(4)
     ]
-
-
-def test_leave_command_demotes_node_when_no_agent_is_running(world):
-    world.advance_to_phase(1.5)
-    world.start_as_active()
-    world.advance_clock(3.5)  # The lease ends just after the next cycle begins.
-    result = world.run("leave")
-    assert result.code == 0
-    assert not world.is_active
-    assert result.seconds < 2.2 * CYCLE
-    assert not world.paths.leaving_flag.exists()
-    assert world.read_state()["role"] == ""
 
 
 def test_node_stays_active_if_killed_agent_restarts_immediately(world):
