@@ -86,12 +86,8 @@ def format_ports(ports: Iterable[Port]) -> str:
     return ", ".join(texts)
 
 
-def parse_forwarded_ports(settings: Settings) -> tuple[Port, ...]:
-    """Return the ports that the load balancer forwards, or raise `CommandError` on a conflict.
-
-    Only an internal load balancer can forward all ports, and it can then have no other rule:
-    https://learn.microsoft.com/azure/load-balancer/load-balancer-ha-ports-overview.
-    """
+def parse_ports(settings: Settings) -> tuple[Port, ...]:
+    """Return the ports in `ports`, or raise `CommandError` if no load balancer can forward them."""
     ports = tuple(port for text in settings.ports for port in parse_port_range(text))
     port_list = ", ".join(settings.ports)
     if len(set(ports)) < len(ports):
@@ -106,6 +102,16 @@ def parse_forwarded_ports(settings: Settings) -> tuple[Port, ...]:
             f" at most {MAX_FORWARDED_PORTS}. Use fewer ports, or set ports = {ALL_PORTS} with"
             " frontend = internal."
         )
+    return ports
+
+
+def parse_forwarded_ports(settings: Settings) -> tuple[Port, ...]:
+    """Return the ports that the load balancer forwards, or raise `CommandError` on a conflict.
+
+    Only an internal load balancer can forward all ports, and it can then have no other rule:
+    https://learn.microsoft.com/azure/load-balancer/load-balancer-ha-ports-overview.
+    """
+    ports = parse_ports(settings)
     if Port("All", 0) in ports and settings.frontend != "internal":
         raise CommandError(
             f"ports = {ALL_PORTS} requires an internal load balancer. Set frontend = internal, or"

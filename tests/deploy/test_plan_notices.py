@@ -64,7 +64,7 @@ def test_plan_command_names_settings_that_do_less_than_they_seem(
     tmp_path, settings, subject, is_named
 ):
     config = tmp_path / "cluster.toml"
-    config.write_text(settings)
+    config.write_text(f'name = "shop"\n{settings}')
     result = CliRunner().invoke(plan_command, [f"--config={config}"], catch_exceptions=False)
     assert result.exit_code == 0, result.output
     assert (subject in result.output) == is_named

@@ -251,6 +251,6 @@ def test_publish_says_that_removing_the_table_removes_nothing(app):
     (app.folder / "cluster.toml").write_text('[service]\nunits = "shop"')
     assert KEPT_APPLICATION_WARNING not in app.publish()
     version = app.application.version
-    (app.folder / "cluster.toml").write_text("")
+    (app.folder / "cluster.toml").write_text("pause_seconds = 5")
     assert KEPT_APPLICATION_WARNING in app.publish()
     assert app.application.version == version

@@ -43,7 +43,7 @@ def load_stop_limits(directory, conf, release=None):
 
 
 def test_default_is_in_no_file_that_an_older_agent_could_read(tmp_path):
-    settings = load_settings_text(tmp_path, read_document("docs/cluster.toml"))
+    settings = load_settings_text(tmp_path, f'name = "shop"\n{read_document("docs/cluster.toml")}')
     assert b"stop_seconds" not in publish(settings, tmp_path)
     assert "stop_seconds" not in render_loader_conf(settings, "http://site")
     assert build_plan(settings).to_json()["service"]["stop_seconds"] == 60
@@ -55,7 +55,7 @@ def test_default_is_in_no_file_that_an_older_agent_could_read(tmp_path):
 )
 @pytest.mark.parametrize("is_upgrade", [False, True])
 def test_value_in_the_file_limits_every_stop(tmp_path, line, limits, is_upgrade):
-    settings = load_settings_text(tmp_path, line)
+    settings = load_settings_text(tmp_path, f'name = "shop"\n{line}')
     if is_upgrade:
         release = parse_release(publish(settings, tmp_path))
         assert load_stop_limits(tmp_path, CONF_OF_LAST_RELEASE, release) == limits

@@ -51,7 +51,8 @@ def test_table_of_settings_is_up_to_date():
 
 
 def test_unedited_template_yields_default_settings(tmp_path):
-    assert load_settings_text(tmp_path, TEMPLATE) == Settings()
+    named = f"name = {Settings.name!r}\n{TEMPLATE}"  # A file without any setting is refused.
+    assert load_settings_text(tmp_path, named) == Settings()
 
 
 @pytest.mark.parametrize("name", SETTING_FIELDS)
