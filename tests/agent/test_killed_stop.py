@@ -76,7 +76,7 @@ def test_webhook_is_notified_once_per_killed_unit(node):
     for _ in range(2):
         expected.append(f"lab: On node2, {report_kill(node)}")
         run_periods(node, 4)
-        assert [text.partition("; ")[0] for text in list_messages(node)] == expected
+        assert [text.partition("; ")[0] for text in list_kill_messages(node)] == expected
 
 
 def list_kill_messages(node):

@@ -481,9 +481,9 @@ def test_disk_with_data_is_never_reformatted(saved_images, command):
 
 
 @pytest.mark.parametrize(
-    ("words", "stay"), [(" is making a file system on this disk\n", 0), ("/", 1)]
+    ("words", "stay"), [(" has not yet finished the file system ", 0), ("/", 1)]
 )
-def test_marking_disk_as_used_erases_only_the_obsolete_label(image, words, stay):
+def test_marking_disk_as_used_erases_only_the_formatting_tag(image, words, stay):
     format_image(image)
     place = image.stat().st_size - (1 << 20)
     words = f"azure-active-passive-cluster{words}"
