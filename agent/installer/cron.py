@@ -38,7 +38,7 @@ CRON_MAIL_VARIABLES = ("MAILTO", "MAILFROM", "CONTENT_TYPE", "CONTENT_TRANSFER_E
 
 CRON_FILE_HEADER = """\
 # The cluster has written this file from the one in `files` of cluster.toml.
-# Its jobs run only while active.target is up, which means on the active node.
+# Its jobs run only on the active node, and not between the commands `stop` and `start`.
 """
 CRON_LAUNCHER = """\
 #!/bin/sh
@@ -51,6 +51,8 @@ if [ -z "${3-}" ]; then
 fi
 # The cluster removes this file before it kills active.slice, so no job can slip in after the kill.
 [ -e /run/bootstrap/starts ] || exit 0
+# This file exists after `active-passive stop`, when an operator may be restoring the data.
+[ ! -e /etc/tmpfiles.d/stop-of-cluster.conf ] || exit 0
 HOME=$(getent passwd "$1" | cut -d : -f 6) LOGNAME=$1 \\
     exec /usr/bin/setpriv --reuid="$1" --regid="$(id -g "$1")" --init-groups "$2"
 """

@@ -17,7 +17,7 @@ from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "e47a291d419a00612d60f5f7646b8426b8cc56d549ec70e44b7c21ddd3a6000c",
+    INSTALLER_ENTRY_MODULE: "50e6865e7ee9817d66210172f3f94e187eb2c4f532973a85bc21c70e1e62c18e",
     CHECK_ENTRY_MODULE: "15c8c9fca554d84e8bbe06f788bd721f364a979f3bd856d3b49ec82f4b2757f5",
 }
 """The hashes of the bundled programs, recorded here so that their test needs no Git history."""

@@ -159,6 +159,12 @@ def test_no_process_behind_pam_or_cron_outlives_its_term(tmp_path, suite):
         assert find_daemons(lab, "node1") == {}
         assert_only_node_runs_service(lab, "node2")
 
+        run_slow_command("stop", CLUSTER)
+        run_script(lab, "node2", "rm /tmp/hourly; run-parts /etc/cron.hourly; ! ls /tmp/hourly")
+        assert find_daemons(lab, "node2") == {}
+        run_slow_command("start", CLUSTER)
+        run_script(lab, "node2", "run-parts /etc/cron.hourly; ls /tmp/hourly")
+
         # A rollback of the agent deletes its files, but leaves the rule.
         run_script(lab, "node3", "mkdir /root/away; mv /etc/bootstrap/pam.* /root/away")
         assert_operators_get_sessions(lab, "node3")
