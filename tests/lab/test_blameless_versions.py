@@ -12,7 +12,7 @@ from tests.support.builds import write_tree
 pytestmark = pytest.mark.long
 
 WEB_UNIT = "[Service]\nExecStart=/usr/bin/python3 -m http.server -d /usr/share 8080\n"
-LOGS_ITS_TERM = "[Service]\nExecStart=/bin/sh -c 'echo $$CLUSTER_TERM >> /var/log/%N; sleep 1d'\n"
+LOGS_ITS_TERM = "[Service]\nExecStart=/bin/sh -c 'echo $$CLUSTER_TERM >> /var/log/%N; sleep 9'\n"
 LEFTOVERS = ("job", "on-demand", "helper")
 FILES = {
     "cluster.toml": """\
