@@ -1,8 +1,8 @@
 """Select the cluster that a command acts on.
 
-The first of these applies: the `--cluster` option, a running local lab, the cluster named in the
-settings file, or the only cluster on this computer. `publish` asks if it could mean the lab or
-another cluster. A cluster is identified by its state directory, which holds its addresses and key.
+Without `--cluster`, that is the running lab, the cluster named in the settings file, or the only
+cluster on this computer. A command asks if it could mean the lab or another cluster. A cluster is
+identified by its state directory, which holds its addresses and key.
 """
 
 import functools
@@ -28,10 +28,10 @@ from deploy.util.quoting import join_arguments
 
 CLUSTER_ENV_VAR = "ACTIVE_PASSIVE_CLUSTER"
 CLUSTER_OPTION_HELP = (
-    "Name or state directory of the cluster. By default, the command uses the first of these that"
-    f" exists: the environment variable {CLUSTER_ENV_VAR}, a lab started with"
-    f" `lab up`, the cluster named in {SETTINGS_FILE}, or the only cluster that this computer"
-    " manages."
+    f"Name or state directory of the cluster. Default: the environment variable {CLUSTER_ENV_VAR},"
+    f" or else the running lab, the cluster named in {SETTINGS_FILE}, or the only cluster that this"
+    " computer manages. If both the lab and another cluster could be meant, the command asks, or"
+    " fails without a terminal."
 )
 
 
@@ -153,15 +153,24 @@ def resolve_configured_cluster(name: str, file: Path, clusters: Mapping[str, Pat
     )
 
 
-def select_default_cluster(clusters: Mapping[str, Path]) -> Path:
-    """Return the state directory to use without `--cluster`.
+def list_clusters_beside_lab(file: Path) -> list[str]:
+    """Return the known clusters that a command in the presence of a settings file could mean."""
+    clusters = list_local_clusters()
+    name = read_cluster_name(file) if clusters else ""
+    return [other for other in clusters if not name or other == name]
+
+
+def select_default_cluster(file: Path) -> Path:
+    """Return the state directory to use without `--cluster`, given the path of the settings file.
 
     Raise `CommandError` if there is no cluster, or no single obvious one.
     """
     if is_lab_up():
-        return LAB_STATE
-    if name := read_cluster_name(SETTINGS_FILE):
-        return resolve_configured_cluster(name, SETTINGS_FILE, clusters)
+        others = list_clusters_beside_lab(file)
+        return resolve_cluster(ask_for_cluster([LAB_NAME, *others])) if others else LAB_STATE
+    clusters = list_local_clusters()
+    if name := read_cluster_name(file):
+        return resolve_configured_cluster(name, file, clusters)
     if len(clusters) == 1:
         return next(iter(clusters.values()))
     raise CommandError(format_cluster_choices(clusters))
@@ -187,14 +196,16 @@ def select_cluster_for_read(cluster_argument: str | None) -> Path:
     """
     if cluster_argument:
         return resolve_cluster(cluster_argument)
-    clusters = list_local_clusters()
-    state_dir = select_default_cluster(clusters)
-    if state_dir != LAB_STATE:
-        click.echo(f"Using cluster {state_dir.name}.", err=True)
-    elif clusters:
-        options = format_cluster_options(clusters)
-        click.echo(f"Using the local lab. To select another cluster, add {options}.", err=True)
+    state_dir = select_default_cluster(SETTINGS_FILE)
+    if state_dir != LAB_STATE or list_local_clusters():
+        announce_cluster(state_dir)
     return state_dir
+
+
+def announce_cluster(state_dir: Path) -> None:
+    """Name the selected cluster on stderr."""
+    subject = "the local lab" if state_dir == LAB_STATE else f"cluster {state_dir.name}"
+    click.echo(f"Using {subject}.", err=True)
 
 
 def select_cluster_for_change(cluster_argument: str | None) -> Path:
@@ -234,33 +245,22 @@ def format_cluster_option(state_dir: Path) -> str:
 
 
 def select_cluster_for_publish(cluster_argument: str | None, config: Path | None) -> Path:
-    """Return the state directory of the cluster that `publish` should update.
-
-    Neither a running lab nor another cluster is chosen by default if both could be meant.
-    """
+    """Return the state directory of the cluster that `publish` should update."""
     if cluster_argument:
         return resolve_cluster(cluster_argument)
-    clusters = list_local_clusters()
-    name = read_cluster_name(config) if config else ""
-    if is_lab_up():
-        others = [other for other in clusters if not name or other == name]
-        if others:
-            return resolve_cluster(ask_for_cluster([LAB_NAME, *others]))
-        click.echo("Using the local lab.", err=True)
-        return LAB_STATE
-    if config and name:
-        return resolve_configured_cluster(name, config, clusters)
-    return select_cluster_for_read(None)
+    state_dir = select_default_cluster(config or SETTINGS_FILE)
+    announce_cluster(state_dir)
+    return state_dir
 
 
 def ask_for_cluster(names: list[str]) -> str:
     """Return the cluster name that the operator types. Raise `CommandError` without a terminal."""
     if not sys.stdin.isatty():
         raise CommandError(
-            "A lab is running, so it is unclear which cluster to change. Select one with"
+            "A lab is running, so it is unclear which cluster you mean. Select one with"
             f" {format_cluster_options(names)}."
         )
-    question = "A lab is running. Which cluster do you want to change?"
+    question = "A lab is running. Which cluster do you mean?"
     return str(click.prompt(question, type=click.Choice(names), err=True))
 
 

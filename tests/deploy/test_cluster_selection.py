@@ -43,9 +43,8 @@ NAMED = f'name = "{SHOP}"'
 SCENARIOS = {
     "nothing": Scenario(),
     "a lab": Scenario((), "up", "", "lab", "lab", "lab"),
-    "a lab, and a cluster on Azure": Scenario((SHOP,), "up", "", "lab", "lab"),
-    "a lab, and a cluster on Azure with its cluster.toml": Scenario(
-        (SHOP,), "up", NAMED, "lab", "lab"
+    "a lab, and a cluster on Azure beside the lab's cluster.toml": Scenario(
+        (MAIL,), "up", NAMED, "lab", "lab", "lab"
     ),
     "a lab that is half made": Scenario((), "half made"),
     "a lab that is half made, and a cluster on Azure": Scenario((SHOP,), "half made"),
@@ -128,19 +127,23 @@ def test_publish_with_file_asks_nothing_if_one_cluster_can_be_meant(
     assert select_or_refuse(select_cluster_for_publish, None, Path("cluster.toml")) == expected
 
 
-@pytest.mark.parametrize("file", [NAMED, "disk_gib = 4"])
-def test_publish_without_terminal_names_lab_and_cluster(create_scenario, expect_error, file):
+@pytest.mark.parametrize("file", [NAMED, "disk_gib = 4", ""])
+@pytest.mark.parametrize("command", ["publish", "status", "drain node1", "stop", "shell node1"])
+def test_command_without_terminal_names_lab_and_cluster(
+    create_scenario, expect_error, file, command
+):
     create_scenario(Scenario((SHOP,), "up", file))
-    error = expect_error("publish", "--config", "cluster.toml")
-    assert_names(error, "--cluster lab", "--cluster shop")
+    assert_names(expect_error(*command.split()), "--cluster lab", "--cluster shop")
 
 
 @pytest.mark.parametrize("answer", ["lab", SHOP])
-def test_publish_at_terminal_asks_for_lab_or_cluster(create_scenario, monkeypatch, answer):
+def test_command_at_terminal_asks_for_lab_or_cluster(create_scenario, monkeypatch, answer):
     """Neither an empty answer nor a cluster that the file is not for is accepted."""
     create_scenario(Scenario((MAIL, SHOP), "up", NAMED))
-    monkeypatch.setattr(sys, "stdin", Terminal(f"\n{MAIL}\n{answer}\n"))
+    monkeypatch.setattr(sys, "stdin", Terminal(f"\n{MAIL}\n{answer}\n" * 3 + "y\n"))
     assert select_cluster_for_publish(None, Path("cluster.toml")).name == answer
+    assert select_cluster_for_read(None).name == answer
+    assert select_cluster_for_change(None).name == answer
 
 
 def test_status_beside_settings_file_says_that_no_lab_is_running(create_scenario):
