@@ -22,10 +22,20 @@ set_up lab python3-venv systemd-container mmdebstrap nftables iproute2 util-linu
 
 active_passive=.venv/bin/active-passive
 "$active_passive" lab up
-echo "Waiting for a node to become active and reachable through the load balancer."
-attempts_left=60
-until "$active_passive" status >/dev/null || [ "$attempts_left" = 0 ]; do
+echo "Waiting until a node serves clients, and the other two are ready to take over."
+attempts_left=90
+while :; do
+    exit_code=0
+    screen=$("$active_passive" status --cluster lab) || exit_code=$?
+    # The first node serves as soon as one other node votes for it, so the third may still be starting.
+    standby_count=$(echo "$screen" | grep -c '^node[0-9]* .* passive ') || true
+    case $exit_code,$screen in
+    0,*" unknown "*) ;;
+    0,*"A failover takes at most"*) [ "$standby_count" -lt 2 ] || break ;;
+    esac
+    [ "$attempts_left" != 0 ] || break
     attempts_left=$((attempts_left - 1))
     sleep 1
 done
-"$active_passive" status
+echo "$screen"
+exit "$exit_code"
