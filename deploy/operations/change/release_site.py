@@ -8,10 +8,10 @@ from pathlib import Path
 import click
 
 from deploy.operations.azure.lazy_import import import_azure_operations
+from deploy.operations.change.exports import open_served_directories
 from deploy.release.publish import ReleaseSite
 from deploy.release.site_directories import (
     make_lost_site_error,
-    open_site_directories,
     validate_site_is_current,
 )
 from deploy.state_dir import StateDir
@@ -23,7 +23,7 @@ def open_release_site(state_dir: Path) -> Iterator[ReleaseSite]:
     state = StateDir(state_dir)
     if not state.storage_url:
         if state.site_dir.is_dir():
-            yield open_site_directories(state, partial(click.echo, err=True))
+            yield open_served_directories(state, partial(click.echo, err=True))
             return
         if state.site_dir != state.default_site_dir:
             raise make_lost_site_error(state, "does not exist")

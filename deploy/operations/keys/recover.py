@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 
 from agent.config.release import MAX_RELEASE_BYTES, Release, parse_cluster_id
 from agent.config.settings import AgentSettings, build_agent_settings, parse_conf_text
-from agent.installer.parts import PART_BYTES
 from deploy import CommandError
 from deploy.node_programs import node_program
 from deploy.operations.change.apply_release import (
@@ -18,6 +17,7 @@ from deploy.operations.change.apply_release import (
     require_latest_release,
     wait_and_report,
 )
+from deploy.operations.change.download import download
 from deploy.operations.change.release_site import open_release_site
 from deploy.operations.change.signing_key import read_key_setting
 from deploy.operations.nodes.access import NodeAccess, call_nodes, validate_majority
@@ -46,7 +46,6 @@ from deploy.release.publish import (
     load_cached_release,
 )
 from deploy.release.signing import (
-    ENCRYPTION_OVERHEAD_BYTES,
     compute_key_fingerprint,
     find_signing_key,
     format_allowed_signers,
@@ -190,7 +189,7 @@ def restore_site_dir(session: OperatorSession, state: StateDir, cluster: Running
         names = parse_checksums(checksums)
         paths.extend(get_application_file_path(release.application, name) for name in names)
     for path in paths:
-        data = download(f"{cluster.web_site}/{path}")
+        data = download(f"{cluster.web_site}/{path}", DOWNLOAD_TIMEOUT_SECONDS)
         if data is None:
             (name,) = describe_site_paths([f"{cluster.web_site}/{path}"])
             session.echo(
@@ -207,23 +206,6 @@ def restore_site_dir(session: OperatorSession, state: StateDir, cluster: Running
         f"This computer publishes releases to {state.site_dir}. Serve that directory at"
         f" {cluster.web_site}/, or copy its files to that web server after each change."
     )
-
-
-def download(url: str) -> bytes | None:
-    """Return a file of the release web site, or None if it is unavailable or too large."""
-    import requests  # noqa: PLC0415 - Most commands do not need it.
-
-    content = b""
-    try:
-        with requests.get(url, timeout=DOWNLOAD_TIMEOUT_SECONDS, stream=True) as response:
-            response.raise_for_status()
-            for chunk in response.iter_content(1 << 20):
-                content += chunk
-                if len(content) > PART_BYTES + ENCRYPTION_OVERHEAD_BYTES:
-                    return None
-    except requests.RequestException:
-        return None
-    return content
 
 
 def install_signing_key(session: ClusterSession, cluster: RunningCluster) -> None:

@@ -13,6 +13,7 @@ from deploy import LAB_STATE_DIR, CommandError
 from deploy.cluster.nodes_info import read_nodes_info
 from deploy.cluster.settings import SETTINGS_FILE, Settings
 from deploy.operations.change.apply_release import OperatorSession, announce_and_publish
+from deploy.operations.change.exports import open_served_directories
 from deploy.operations.change.undelivered_settings import describe_undelivered_settings
 from deploy.operations.publish.named_cluster import NamedCluster
 from deploy.operations.publish.site_owner import find_site_owner
@@ -39,7 +40,7 @@ from deploy.release.publish import (
     load_cached_release,
     read_unverified_release,
 )
-from deploy.release.site_directories import find_copies, open_one_directory, open_site_directories
+from deploy.release.site_directories import find_copies, open_one_directory
 from deploy.state_dir import StateDir, get_state_dir
 
 WITHHELD_APPLICATION_WARNING = (
@@ -75,7 +76,7 @@ def publish_to_directory(
         key = cluster.find_signing_key(session.signing_key)
         warn = partial(click.echo, err=True)
         if state and is_join:
-            destination = open_site_directories(state, warn, create_missing=True)
+            destination = open_served_directories(state, warn, create_missing=True)
         else:
             destination = open_one_directory(state, site, warn)
         previous = fetch_and_cache_release(destination, folder, key)
@@ -226,6 +227,7 @@ def record_publication(state: StateDir, site: DirectorySite, release: Release, k
     if lagging := [copy.location for copy, held in copies.items() if held != release]:
         click.echo(
             f"If the nodes read {' or '.join(lagging)}, copy the files from {site.location} there."
-            " This is no dry run: the next command, such as `drain`, also delivers this release.",
+            " Until then, a command such as `drain` replaces this release with one that leaves out"
+            " its changes.",
             err=True,
         )
