@@ -38,6 +38,7 @@ from deploy.azure.inventory import (
     inspect_resources,
     is_provisioned,
 )
+from deploy.azure.lost_disk import is_disk_missing, is_established, record_added_disk
 from deploy.azure.preflight import is_current_key
 from deploy.azure.resources import (
     OWNER_TAG,
@@ -211,9 +212,12 @@ def reconcile_cluster(cluster: AzureCluster, tracker: StepTracker) -> None:
     register_providers(cluster, tracker)
     with tracker.track_step(cluster.group_step_name, plan_group_change(cluster).action):
         reconcile_group(cluster)
+    is_disk_added = is_disk_missing(cluster) and is_established(cluster)
     for kind in RESOURCE_TYPES:
         if kind != "virtual machine":
             reconcile_resources(cluster, kind, tracker)
+    if is_disk_added:
+        record_added_disk(cluster)
     for name, step in get_site_steps(cluster).items():
         with tracker.track_step(name, step.plan(cluster).action):
             run_with_blob_data_role(cluster, tracker, partial(step.apply, cluster))

@@ -41,12 +41,20 @@ def azure_target_options(command: CommandT) -> CommandT:
             help=(
                 "Azure subscription ID. The default is the first of these that is set:"
                 " AZURE_SUBSCRIPTION_ID, the subscription saved for this cluster, or the"
-                " Azure CLI's current subscription."
+                " Azure CLI's current subscription. Another subscription than the saved one is"
+                " refused."
             ),
         ),
     ):
         command = option(command)
     return command
+
+
+new_disk_option = click.option(
+    "--new-disk",
+    is_flag=True,
+    help="Allow an empty shared disk in place of a lost one. Your service starts without its data.",
+)
 
 
 @click.group("azure")
@@ -60,12 +68,17 @@ def azure_command() -> None:
 @click.option(
     "--adopt", is_flag=True, help="Use an existing, empty resource group for the cluster."
 )
+@new_disk_option
 @click.option("--yes", is_flag=True, help="Apply the changes without asking for confirmation.")
-def up_command(config: Path | None, *, adopt: bool, yes: bool, **options: Any) -> None:
+def up_command(
+    config: Path | None, *, adopt: bool, new_disk: bool, yes: bool, **options: Any
+) -> None:
     """Create the cluster on Azure, or apply changed settings."""
-    target, settings = resolve_target_and_settings(config, options)
+    target, settings = resolve_cluster_target(config, options)
     operations = import_azure_operations()
-    operations.deploy_cluster(target, settings, create_plain_console(), adopt=adopt, yes=yes)
+    operations.deploy_cluster(
+        target, settings, create_plain_console(), adopt=adopt, new_disk=new_disk, yes=yes
+    )
 
 
 @azure_command.command("plan")
@@ -76,15 +89,18 @@ def up_command(config: Path | None, *, adopt: bool, yes: bool, **options: Any) -
     is_flag=True,
     help="Show the plan for creating the cluster in an existing, empty resource group.",
 )
-def plan_command(config: Path | None, *, adopt: bool, **options: Any) -> None:
+@new_disk_option
+def plan_command(config: Path | None, *, adopt: bool, new_disk: bool, **options: Any) -> None:
     """Show what `azure up` would change.
 
     `azure plan` compares your settings with the resources on Azure, and changes nothing. The exit
     code is 0 if the cluster is up to date, and 3 if changes are pending.
     """
-    target, settings = resolve_target_and_settings(config, options)
+    target, settings = resolve_cluster_target(config, options)
     operations = import_azure_operations()
-    has_changes = operations.preview_changes(target, settings, create_plain_console(), adopt=adopt)
+    has_changes = operations.preview_changes(
+        target, settings, create_plain_console(), adopt=adopt, new_disk=new_disk
+    )
     if has_changes:
         click.get_current_context().exit(EXIT_CHANGES_PENDING)
 
@@ -94,7 +110,7 @@ def plan_command(config: Path | None, *, adopt: bool, **options: Any) -> None:
 @azure_target_options
 def template_command(config: Path | None, **options: Any) -> None:
     """Print an ARM template that creates the cluster."""
-    target, settings = resolve_target_and_settings(config, options)
+    target, settings = resolve_cluster_target(config, options)
     template, key_file = import_azure_operations().generate_template(target, settings)
     click.echo(json.dumps(template, indent=2))
     click.echo(
@@ -119,9 +135,24 @@ def down_command(
     `azure down` refuses to delete anything if the cluster's Azure resource group contains resources
     that `azure up` did not create.
     """
-    target, settings = resolve_target_and_settings(config, {"name": name, **options})
+    target, settings = resolve_cluster_target(config, {"name": name, **options})
     operations = import_azure_operations()
     operations.delete_cluster(target, settings.name, create_plain_console(), disk=disk, yes=yes)
+
+
+def resolve_cluster_target(config: Path | None, options: dict[str, Any]) -> tuple[Any, Settings]:
+    """Return the target and the settings, and refuse another subscription than the cluster's."""
+    target, settings = resolve_target_and_settings(config, options)
+    state = get_state_dir(settings.name)
+    saved = state.read_endpoints_or_empty().get("subscription")
+    if saved and saved.lower() != target.subscription.lower():
+        raise CommandError(
+            f"Cluster {settings.name} is in subscription {saved}, but --subscription or"
+            f" AZURE_SUBSCRIPTION_ID selects {target.subscription}. If you mean that cluster, add"
+            f" `--subscription {saved}`. A second cluster needs another `name`. If the cluster is"
+            f" no longer in its subscription, move the directory {state.path} away."
+        )
+    return target, settings
 
 
 def resolve_target_and_settings(

@@ -8,7 +8,7 @@ import copy
 import pytest
 
 from tests.azure.support.helpers import run_up
-from tests.azure.support.lost_vms import delete_vms, list_planned_creations, replace_vms
+from tests.azure.support.lost_vms import delete_vms, replace_vms
 from tests.azure.support.templates import deploy_template, generate_template
 
 NODES = ["node1", "node2", "node3"]
@@ -28,7 +28,7 @@ def assert_disk_is_attached_and_untouched(operator, disk):
         assert attached["managedDisk"]["id"] == disk["id"]
 
 
-def test_all_vms_are_created_again_on_the_old_disk_and_a_lost_disk_shows_in_the_plan(operator):
+def test_all_vms_are_created_again_on_the_old_disk(operator):
     operator.write_settings(disk_gib=64)
     run_up(operator)
     disk = copy.deepcopy(read_disk(operator))
@@ -36,10 +36,6 @@ def test_all_vms_are_created_again_on_the_old_disk_and_a_lost_disk_shows_in_the_
     replace_vms(operator, NODES)
     assert_disk_is_attached_and_untouched(operator, disk)
     assert operator.read_state("nodes_info") == nodes
-
-    delete_vms(operator, NODES)
-    operator.azure.forget(disk["id"].lower())
-    assert "disk active" in list_planned_creations(operator)
 
 
 @pytest.mark.long

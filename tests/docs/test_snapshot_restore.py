@@ -31,7 +31,7 @@ def read_blocks(heading):
 
 
 LIST_SNAPSHOTS, REMOVE_LOCK, RESTORE = read_blocks("Restore a snapshot")
-(CREATE_MISSING_DISK,) = read_blocks("If the restore of a snapshot fails")
+(CREATE_MISSING_DISK,) = read_blocks("If the shared disk is lost")
 
 
 class Terminal:
