@@ -5,13 +5,16 @@ Every command publishes through `review_and_publish`. A rule for all releases be
 """
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
+from agent import __version__
 from agent.config.release import Release
+from deploy import CommandError
 from deploy.release.edit import build_agent, drop_expired_directives, find_release_changes
 from deploy.release.publish import (
-    AGENT_DOWNGRADE_WARNING,
+    UPDATE_TOOL_HINT,
     Publication,
     ReleaseSite,
     SignedRelease,
@@ -21,9 +24,9 @@ from deploy.release.publish import (
     is_agent_downgrade,
     publish_release,
 )
-from deploy.release.published_secrets import ApplicationChanges, compare_applications
 from deploy.release.service_stop import describe_threats_to_stop, get_service_stop
 from deploy.release.site_directories import validate_files_not_deleted
+from deploy.release.version_changes import ApplicationChanges, LocalVersion, compare_applications
 from deploy.state_dir import StateDir
 from deploy.status.judging.upgrade_guard import validate_agent_upgrade
 
@@ -39,6 +42,8 @@ class ReleaseChange(NamedTuple):
     files: Mapping[str, bytes] = {}  # The other files to upload, by site path.
     # A line that the nodes have in `allowed_signers`, although `previous` lacks it.
     installed_signer: str = ""
+    version: LocalVersion = LocalVersion()  # What `files` were made from.
+    may_downgrade: bool = False  # Whether the agent may be older than that of `previous`.
 
     @property
     def code(self) -> bytes | None:
@@ -68,7 +73,8 @@ def review_and_publish(
 
     `announce` gets the review before anything is written, and may raise an error to prevent that.
     """
-    announce(review_change(change, now))
+    review = review_change(change, now)
+    announce(review)
     publication = publish_release(
         change.site,
         change.previous,
@@ -82,37 +88,52 @@ def review_and_publish(
         report=report,
     )
     cache_release(change.folder, publication.after)
-    return publication
+    return replace(publication, file_changes=tuple(review.application.lines))
 
 
 def review_change(change: ReleaseChange, now: float) -> ReleaseReview:
     """Return what a change would do, or raise `CommandError` if it must not be published."""
     site, release, folder = change.site, change.release, change.folder
     previous = change.previous.release if change.previous else None
-    warnings = review_agent(site, previous, folder) if change.has_agent else []
+    warnings = []
+    if change.has_agent:
+        warnings = review_agent(site, previous, folder, may_downgrade=change.may_downgrade)
+    key_file = StateDir(folder or Path()).key_file
     validate_files_not_deleted(site, folder, release, change.code, change.files)
     in_effect = drop_expired_directives(previous, now) if previous else None
     return ReleaseReview(
         changes=find_release_changes(in_effect, release),
         replaces_agent=bool(previous and previous.files != release.files),
-        application=compare_applications(previous, release, StateDir(folder or Path()).key_file),
+        application=compare_applications(previous, release, key_file, site, change.version),
         threats_to_stop=list(describe_threats_to_stop(in_effect, release)),
         warnings=[*warnings, *describe_lost_standbys(previous, release)],
     )
 
 
 def review_agent(
-    site: ReleaseSite | None, previous: Release | None, folder: Path | None
+    site: ReleaseSite | None,
+    previous: Release | None,
+    folder: Path | None,
+    *,
+    may_downgrade: bool = False,
 ) -> list[str]:
     """Return warnings about giving a cluster this installation's agent, or raise `CommandError`.
 
     A command that changes other things before it publishes must also call this first. `site` is
     None if it cannot be read.
     """
-    warnings = validate_agent_upgrade(site, previous, folder)
-    if site and previous and is_agent_downgrade(site, previous, build_agent()):
-        warnings.append(AGENT_DOWNGRADE_WARNING)
-    return warnings
+    if (
+        not may_downgrade
+        and site
+        and previous
+        and is_agent_downgrade(site, previous, build_agent())
+    ):
+        raise CommandError(
+            f"Nothing was changed, because cluster {previous.cluster} has a newer agent than this"
+            f" installation, which is version {__version__}. {UPDATE_TOOL_HINT} To go back to this"
+            " version on purpose, run `publish` with --downgrade."
+        )
+    return validate_agent_upgrade(site, previous, folder)
 
 
 def describe_lost_standbys(previous: Release | None, release: Release) -> Iterator[str]:

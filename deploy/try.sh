@@ -20,7 +20,8 @@ fi
 set_up lab python3-venv systemd-container mmdebstrap nftables iproute2 util-linux curl \
     openssh-client openssl
 
-active_passive=.venv/bin/active-passive
+active_passive=$PWD/.venv/bin/active-passive
+cd deploy # A cluster.toml of your own in the top directory is not meant for this lab.
 "$active_passive" lab up
 echo "Waiting until a node serves clients, and the other two are ready to take over."
 attempts_left=90

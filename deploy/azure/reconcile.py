@@ -68,8 +68,8 @@ from deploy.release.publish import (
     load_cached_release,
     upload_changed_files,
 )
-from deploy.release.published_secrets import compare_applications
 from deploy.release.signing import compute_key_fingerprint
+from deploy.release.version_changes import LocalVersion, compare_applications
 
 CONCURRENT_CHANGE_MESSAGE = (
     "Another `azure up` changed the resource group at the same time. Run `$ azure up` again."
@@ -548,9 +548,11 @@ def plan_release_change(cluster: AzureCluster) -> Change:
         return Change(Action.CHANGE, ("the release is missing from the web site",))
     current_release = drop_expired_directives(latest.release, time.time())
     details = describe_release_changes(current_release, draft.release)
-    details += compare_applications(
-        current_release, draft.release, cluster.state_dir.key_file
-    ).lines
+    version = LocalVersion(draft.setup, cluster.settings.service)
+    with cluster.client.translate_errors("Azure"), translate_decode_errors(cluster.blob_endpoint):
+        details += compare_applications(
+            current_release, draft.release, cluster.state_dir.key_file, cluster.open_site(), version
+        ).lines
     if not details:
         files = draft.encrypt_files(cluster.state_dir.key_file)
         files |= collect_companion_files(latest, build_agent())

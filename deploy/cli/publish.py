@@ -1,5 +1,6 @@
 """The `publish` command, which releases this checkout's agent to a cluster or a directory."""
 
+from contextlib import ExitStack
 from pathlib import Path
 
 import click
@@ -11,13 +12,15 @@ from deploy.cli.cluster_selection import (
     select_cluster_for_publish,
 )
 from deploy.cli.options import PATH_TYPE, key_option
-from deploy.cluster.settings import SETTINGS_FILE
+from deploy.cluster.settings import SETTINGS_FILE, find_settings_file
 from deploy.operations.change.apply_release import (
     ClusterSession,
     OperatorSession,
     require_root_for_lab,
 )
 from deploy.operations.lab.new_release import adapt_settings_to_lab, prepare_lab_for_version
+from deploy.operations.lab.project import find_file_for_lab
+from deploy.operations.publish.dry_run import use_copy_of_state
 from deploy.operations.publish.to_cluster import (
     PublishOptions,
     load_validated_settings,
@@ -54,15 +57,24 @@ from deploy.release.publish import DirectorySite
 @click.option(
     "--config",
     type=PATH_TYPE,
-    help="Settings file to apply to the running cluster, including the service that it describes."
-    f" Without this option, {SETTINGS_FILE} is applied in only two cases:"
-    " when you publish a cluster's first release, or when you use --to.",
+    help="Settings file to apply to the cluster, including the service that it describes. Default:"
+    f" {SETTINGS_FILE}, if it exists.",
+)
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Print what would change, and change nothing in the cluster or on this computer.",
+)
+@click.option(
+    "--downgrade",
+    is_flag=True,
+    help="Allow the agent of this installation to replace a newer one.",
 )
 @click.option(
     "--installed",
     is_flag=True,
     help="Tell the nodes that your service is already installed, so that they do not run its"
-    " setup script. Use this with --config if you have installed the new version yourself.",
+    " setup script. Use this if you have installed the new version yourself.",
 )
 @click.option(
     "--strict",
@@ -80,6 +92,8 @@ def publish_command(
     nodes_info: Path | None,
     config: Path | None,
     *,
+    dry_run: bool,
+    downgrade: bool,
     installed: bool,
     strict: bool,
     key: str,
@@ -89,11 +103,11 @@ def publish_command(
 
     `publish` creates a signed release that contains the cluster agent from your checkout of this
     project, and waits until the nodes have received the release. The nodes then install that agent
-    one at a time, and `status` shows their progress. To downgrade the agent, run `publish` from an
-    older checkout.
+    one at a time, and `status` shows their progress. To go back to an older agent, run `publish
+    --downgrade` from the older checkout.
 
-    To change settings or to roll out a new version of your service, run `publish --config
-    cluster.toml`. The nodes install the new version one at a time, and `publish` waits
+    The release also has the settings in cluster.toml, and the version of your service that the file
+    describes. The nodes install the new version one at a time, and `publish` waits
     until all of them have finished. If you press Ctrl-C, the rollout continues on the nodes.
 
     Publishing does not undo earlier commands such as `order` or `drain`. After you have replaced a
@@ -104,9 +118,10 @@ def publish_command(
     later one. It exits with 2 on any other error. If this computer reaches no node, the exit code
     is 0 even if the version fails, so use --strict wherever nobody reads the output.
     """
-    if installed and (directory or not config):
+    file = find_settings_file(config)
+    if installed and (directory or not file):
         raise CommandError(
-            "--installed requires --config with a file that lists your setup script in `setup`, and"
+            "--installed requires a settings file that lists your setup script in `setup`, and"
             " cannot be combined with --to."
         )
     if strict and directory:
@@ -120,21 +135,38 @@ def publish_command(
             " Omit one of the two options."
         )
     options = PublishOptions(
-        load_validated_settings(config),
-        config,
+        load_validated_settings(file),
+        file,
         nodes_info,
         is_installed=installed,
         is_key_trusted=bool(cluster),
         is_strict=strict,
+        is_config_named=bool(config),
+        may_downgrade=downgrade,
+        is_dry_run=dry_run,
     )
     if directory:
-        state_dir = resolve_cluster_for_directory(cluster, config) if cluster else None
-        site = DirectorySite(directory)
-        publish_to_directory(OperatorSession(key, as_json), site, state_dir, options)
-        return
-    session = ClusterSession(key, as_json, select_cluster_for_publish(cluster, config))
-    require_root_for_lab(session.state_dir)
-    if config and session.state_dir == LAB_STATE_DIR:
-        settings = adapt_settings_to_lab(options.settings)
-        options = options._replace(settings=settings, prepare_nodes=prepare_lab_for_version)
-    publish_to_cluster(session, options)
+        state_dir = resolve_cluster_for_directory(cluster, file) if cluster else None
+    else:
+        state_dir = select_cluster_for_publish(cluster, file)
+        if state_dir == LAB_STATE_DIR:
+            options = adapt_options_to_lab(options, config)
+    with ExitStack() as copies:
+        if dry_run:
+            state_dir = copies.enter_context(use_copy_of_state(state_dir, options.settings.name))
+        if directory:
+            site = DirectorySite(directory)
+            publish_to_directory(OperatorSession(key, as_json), site, state_dir, options)
+        elif state_dir:
+            publish_to_cluster(ClusterSession(key, as_json, state_dir), options)
+
+
+def adapt_options_to_lab(options: PublishOptions, config: Path | None) -> PublishOptions:
+    """Return the options for publishing to the running lab, given the value of --config."""
+    require_root_for_lab(LAB_STATE_DIR)
+    if not find_file_for_lab(config):
+        return options
+    options = options._replace(settings=adapt_settings_to_lab(options.settings))
+    return (
+        options if options.is_dry_run else options._replace(prepare_nodes=prepare_lab_for_version)
+    )

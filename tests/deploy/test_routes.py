@@ -1,6 +1,7 @@
 """Follow the manual's routes that need no Azure, with values that differ from every sample."""
 
 import json
+import re
 import shutil
 
 import pytest
@@ -123,16 +124,17 @@ def test_own_tools_route_carries_a_large_build(network):
         network.boot(name, address, ann.read(f"{name}.yaml"))
     assert_node_installs(network.nodes["db-a"], tree, is_first_boot=True)
 
-    # The next command delivers an export to the served directory.
+    # The web site moves to the export, and the next command brings the old directory up to date.
     output += ann.type(f"active-passive recover {ADDRESSES['db-a']} --load-balancer {BALANCER}")
     tree = add_large_build(ann.project, seed=2)
     changes = ann.change("active-passive publish --to export")
-    assert [line for line in changes.splitlines() if "file " in line] == [
-        "file ledger.zip: changed"
-    ]
+    assert re.findall("(?m)^(?:file|directory) .*", changes) == ["directory dist: changed"]
+    old_directory = network.served.path
+    network.served.path = ann.project / "export"
     output += ann.change("active-passive drain db-c")
+    network.served.path = old_directory
     assert_node_installs(network.nodes["db-a"], tree)
-    assert "ledger.zip" in output
+    assert "directory dist: added" in output
     assert "-ledger.zip" not in output
 
 

@@ -74,7 +74,7 @@ def test_builds_of_npm_and_pip_are_rolled_out_and_fail_over(tmp_path):
         lab.edit('["web"]', '["web", "api"]')
         lab.edit('= "web"\n', '= "web"\n"/opt/api" = "api"\n')
         output = lab.publish()
-        assert "file api.zip: added" in output
+        assert "directory api: added" in output
         assert "-api.zip" not in output
         for name in ("web", "api"):
             tree = describe_tree(tmp_path / name)

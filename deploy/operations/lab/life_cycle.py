@@ -21,7 +21,7 @@ from deploy.cluster.service_warnings import review_service
 from deploy.cluster.settings import (
     Settings,
     list_settings,
-    read_cluster_toml,
+    read_settings_file,
     validate_given_settings,
 )
 from deploy.cluster.setup_files import SetupFiles
@@ -91,6 +91,7 @@ from deploy.release.signing import (
     format_allowed_signers,
     read_public_key,
 )
+from deploy.release.version_changes import LocalVersion
 from deploy.status.judging.cluster_view import poll_cluster_views
 from deploy.status.reading.fetch import load_cluster_endpoints
 from deploy.util.checkout import CHECKOUT_DIR, DEFAULT_NODES_FILE
@@ -130,7 +131,7 @@ def resolve_lab_config(config: Path | None = None, **options: Any) -> Lab:
     `CommandError` if a lab is running and the change would require reinstalling its nodes.
     """
     existing = load_running_lab()
-    given = read_cluster_toml(config) if config else {}
+    given = read_settings_file(config) if config else {}
     given |= {name: value for name, value in options.items() if value not in (None, ())}
     plan = _resolve_plan(given, existing)
 
@@ -176,12 +177,12 @@ def validate_lab_options(lab: Lab, settings: Settings) -> None:
         raise CommandError(
             "The `secrets` setting cannot be combined with --commit, because the agent of an older"
             " commit may not support secrets. Start the lab without secrets, run `publish` to"
-            " update the agent, and then add the secrets with `publish --config`."
+            " update the agent, and then add the secrets with `publish`."
         )
     if settings.service and (lab.commit or lab.bare):
         raise settings.service.config.make_error(
             "[service] cannot be combined with --commit or --bare, because those nodes lack the"
-            " current agent. Start the lab without --config, and use `publish --config` later.",
+            " current agent. Start the lab without --config, and use `publish` later.",
             "service",
         )
     # The operator has named these nodes to be VMs. `get_node` rejects a name that does not exist.
@@ -329,8 +330,9 @@ def publish_lab_release(lab: Lab) -> Release:
     settings = replace(settings, explicit_names=names)
     draft = build_next_release(release, settings, lab.setup, LAB_STATE_DIR / "cluster.key")
     files = draft.encrypt_files(LAB_STATE_DIR / "cluster.key")
+    version = LocalVersion(draft.setup, settings.service)
     change = ReleaseChange(
-        site, previous, draft.release, LAB_STATE_DIR, has_agent=True, files=files
+        site, previous, draft.release, LAB_STATE_DIR, has_agent=True, files=files, version=version
     )
     announce = print_lab_changes if previous else lambda _review: None
     return review_and_publish(change, key=key, now=now, announce=announce).after.release

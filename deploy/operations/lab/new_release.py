@@ -7,6 +7,7 @@ from deploy.lab.state import require_lab
 from deploy.operations.lab.differences import describe_lab_differences, omit_patch_window
 from deploy.operations.lab.life_cycle import provide_service_packages
 from deploy.operations.lab.memory_limit import validate_lab_has_room
+from deploy.operations.lab.project import record_project
 from deploy.release.edit import ReleaseDraft
 
 
@@ -22,3 +23,4 @@ def prepare_lab_for_version(settings: Settings, draft: ReleaseDraft) -> None:
     if settings.service:
         validate_lab_has_room(draft.setup, len(draft.release.nodes), saved_copies=1)
         provide_service_packages(require_lab(), settings.service)
+    record_project(settings.file)

@@ -195,4 +195,4 @@ def describe_rollout_failure(view: ClusterView, version: str | None) -> Iterator
     if is_lab_nearly_full():
         yield describe_memory_shortage()
         return
-    yield "Correct your files or restore the previous ones, and run `publish --config` with them."
+    yield "Correct your files or restore the previous ones, and run `publish`."

@@ -15,6 +15,7 @@ from deploy.cluster.settings import SETTINGS_FILE, Settings
 from deploy.operations.change.apply_release import OperatorSession, announce_and_publish
 from deploy.operations.change.exports import open_served_directories
 from deploy.operations.change.undelivered_settings import describe_undelivered_settings
+from deploy.operations.publish.dry_run import preview_change
 from deploy.operations.publish.named_cluster import NamedCluster
 from deploy.operations.publish.site_owner import find_site_owner
 from deploy.operations.publish.to_cluster import (
@@ -29,8 +30,6 @@ from deploy.operations.publish.to_cluster import (
 )
 from deploy.publishing import ReleaseChange
 from deploy.release.edit import (
-    APPLICATION_SETTINGS,
-    has_service_config,
     is_allowed_signer,
 )
 from deploy.release.publish import (
@@ -41,12 +40,8 @@ from deploy.release.publish import (
     read_unverified_release,
 )
 from deploy.release.site_directories import find_copies, open_one_directory
+from deploy.release.version_changes import LocalVersion
 from deploy.state_dir import StateDir, get_state_dir
-
-WITHHELD_APPLICATION_WARNING = (
-    f"warning: the service in {SETTINGS_FILE} was not published, because the cluster's release has"
-    f" no service yet. To publish the service, add --config {SETTINGS_FILE}."
-)
 
 
 def publish_to_directory(
@@ -80,9 +75,7 @@ def publish_to_directory(
         else:
             destination = open_one_directory(state, site, warn)
         previous = fetch_and_cache_release(destination, folder, key)
-        release, settings, warnings = prepare_release(
-            session, cluster, site, previous, nodes_info=nodes_info, key=key
-        )
+        release, settings, warnings = prepare_release(session, cluster, previous, options, key)
         key_dir = folder
         is_found_by_name = is_join or not state_dir
         if state and is_found_by_name and (problem := describe_wrong_key(release, settings, state)):
@@ -95,8 +88,18 @@ def publish_to_directory(
         draft = apply_config_file(release, config or SETTINGS_FILE, settings, key_dir)
         files = draft.encrypt_files(StateDir(key_dir or Path()).key_file)
         change = ReleaseChange(
-            destination, previous, draft.release, folder, has_agent=True, files=files
+            destination,
+            previous,
+            draft.release,
+            folder,
+            has_agent=True,
+            files=files,
+            version=LocalVersion(draft.setup, settings.service),
+            may_downgrade=options.may_downgrade,
         )
+        if options.is_dry_run:
+            preview_change(session, change)
+            return draft.release
         has_unapplied_input = bool(warnings) or lacks_key_for_application(settings, key_dir)
         publication = announce_and_publish(
             session, change, key, has_unapplied_input=has_unapplied_input
@@ -132,20 +135,19 @@ def open_cluster_for_site(
 def prepare_release(
     session: OperatorSession,
     cluster: NamedCluster,
-    site: DirectorySite,
     previous: SignedRelease | None,
-    *,
-    nodes_info: Path | None,
+    options: PublishOptions,
     key: Path,
 ) -> tuple[Release, Settings, list[str]]:
     """Return the next release, the settings to apply to it, and warnings about unused input."""
+    nodes_info = options.nodes_info
     if previous:
         if nodes_info:
             cluster.validate_node_names(read_nodes_info(nodes_info))
         release = prepare_agent_update(session, previous.release, nodes_info)
-        settings, warnings = select_settings_to_publish(cluster, release, site)
+        settings, warnings = select_settings_to_publish(cluster, release, options)
     else:
-        settings = name_new_cluster(cluster)
+        settings = name_new_cluster(cluster, options)
         nodes = cluster.find_nodes(nodes_info)
         release = prepare_first_release(settings, nodes, settings.name, key)
         warnings = []
@@ -154,7 +156,7 @@ def prepare_release(
     return release, settings, warnings
 
 
-def name_new_cluster(cluster: NamedCluster) -> Settings:
+def name_new_cluster(cluster: NamedCluster, options: PublishOptions) -> Settings:
     """Return the settings for a first release, with the name that `user-data` has given the nodes.
 
     Raise `CommandError` if the settings file has another name.
@@ -165,41 +167,23 @@ def name_new_cluster(cluster: NamedCluster) -> Settings:
     name = state.path.name
     if state.path != get_state_dir(name).path or name == cluster.settings.name:
         return cluster.settings
-    validate_config_fits_cluster(cluster.settings, cluster.config or SETTINGS_FILE, name)
+    validate_config_fits_cluster(options, name)
     return replace(cluster.settings, name=name)
 
 
 def select_settings_to_publish(
-    cluster: NamedCluster, release: Release, site: DirectorySite
+    cluster: NamedCluster, release: Release, options: PublishOptions
 ) -> tuple[Settings, list[str]]:
     """Return the settings that `publish --to` applies to a release, and warnings about the rest.
 
-    Raise `CommandError` if the `--config` file is for another cluster.
+    Raise `CommandError` if the settings file is for another cluster.
     """
-    settings = cluster.settings
-    if cluster.config:
-        state_dir = cluster.state.path if cluster.state else None
-        validate_config_fits_cluster(settings, cluster.config, release.cluster, state_dir)
-        settings = replace(settings, name=release.cluster)
-        if not cluster.state:
-            return settings, []
-        return settings, list(describe_undelivered_settings(settings, release, cluster.state))
-    if not SETTINGS_FILE.exists():
+    state = cluster.state
+    validate_config_fits_cluster(options, release.cluster, state.path if state else None)
+    settings = replace(cluster.settings, name=release.cluster)
+    if not cluster.config or not state:
         return settings, []
-    if settings.name != release.cluster:
-        warning = (
-            f"warning: {SETTINGS_FILE} was not applied, because it does not have name ="
-            f' "{release.cluster}". To apply a file, give it that name and use --config. If that'
-            " cluster was published by mistake and has no nodes, delete"
-            f" {site.path / 'bootstrap'} instead, and publish again."
-        )
-        return settings, [warning]
-    if has_service_config(release):
-        return settings, []
-    # Do not add an application to an existing cluster unless --config asks for it.
-    is_withheld = settings.has_application and "setup" in settings.explicit_names
-    warnings = [WITHHELD_APPLICATION_WARNING] if is_withheld else []
-    return omit_application(settings, APPLICATION_SETTINGS), warnings
+    return settings, list(describe_undelivered_settings(settings, release, state))
 
 
 def omit_application(settings: Settings, names: Iterable[str]) -> Settings:
