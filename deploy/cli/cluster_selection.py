@@ -249,7 +249,8 @@ def select_cluster_for_publish(cluster_argument: str | None, config: Path | None
     if cluster_argument:
         return resolve_cluster(cluster_argument)
     state_dir = select_default_cluster(config or SETTINGS_FILE)
-    announce_cluster(state_dir)
+    if state_dir == LAB_STATE or not (config and read_cluster_name(config)):
+        announce_cluster(state_dir)
     return state_dir
 
 

@@ -148,7 +148,7 @@ def publish_command(
     if directory:
         state_dir = resolve_cluster_for_directory(cluster, file) if cluster else None
     else:
-        state_dir = select_cluster_for_publish(cluster, file)
+        state_dir = select_cluster_for_publish(cluster, config)
         if state_dir == LAB_STATE_DIR:
             options = adapt_options_to_lab(options, config)
     with ExitStack() as copies:

@@ -93,6 +93,7 @@ def test_dry_run_does_not_save_a_colleagues_release(network, ann):
 def test_file_that_may_be_another_clusters_is_refused(network, ann):
     write(ann, "db-password", "second\n")
     before = network.read_release()
+    shutil.copytree(ann.state, ann.state.with_name("active-passive-cluster"))
     for name, hint in (("shop", "shop"), (None, f'name = "{CLUSTER}"')):
         ann.set(name=name)
         for options in ("", f"--to {network.served.path}"):

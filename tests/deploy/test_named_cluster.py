@@ -14,7 +14,7 @@ from deploy import CommandError
 from deploy.lab import BOOTSTRAP_URL
 from deploy.operations.change.apply_release import ClusterSession, publish_change
 from deploy.release.edit import deserialize_release, drain_node, rotate_cluster_key
-from deploy.release.publish import DirectorySite, load_cached_release
+from deploy.release.publish import load_cached_release
 from deploy.release.signing import read_public_key
 from deploy.state_dir import get_state_dir
 from deploy.util.checkout import CHECKOUT_DIR
@@ -177,17 +177,19 @@ def test_file_of_another_cluster_is_not_applied(run, expect_error):
     Path("cluster.toml").write_text('name = "shop"\npause_seconds = 9')
     error = expect_error("publish", "--to", "www", "--config", "cluster.toml")
     assert_names(error, "shop", "ledger")
-    assert_names(run("publish --to www"), "warning", "cluster.toml", "ledger")
+    assert_names(expect_error("publish", "--to", "www"), "cluster.toml", "ledger")
     assert read_release().generation == 1
     assert not get_state_dir("shop").path.exists()
 
 
-def test_publishing_from_wrong_directory_is_pointed_out_and_can_be_undone(run, monkeypatch):
+def test_publishing_from_wrong_directory_is_pointed_out_and_can_be_undone(
+    run, expect_error, monkeypatch
+):
     Path("elsewhere").mkdir()
     with monkeypatch.context() as patch:
         patch.chdir("elsewhere")
         assert_names(run("publish --to ../www"), "warning", "nodes_info.json")
-    assert_names(run("publish --to www"), "warning", "www/bootstrap")
+    assert_names(expect_error("publish", "--to", "www"), "www/bootstrap")
     shutil.rmtree("www/bootstrap")
     run("publish --to www")
     assert list(read_release().nodes) == list(NODES)
@@ -499,10 +501,10 @@ def exported(run, joined):
     return joined
 
 
-def test_command_without_a_change_delivers_release_that_was_only_exported(exported):
+def test_command_without_a_change_delivers_no_export(exported):
+    before = read_release(exported.default_site_dir)
     change(exported, lambda release: release)
-    served = dict(DirectorySite(exported.default_site_dir).list_checksums())
-    assert DirectorySite(Path("build")).list_checksums().items() <= served.items()
+    assert read_release(exported.default_site_dir) == before
 
 
 @pytest.mark.parametrize("is_last", [False, True])
@@ -523,6 +525,7 @@ def test_missing_last_directory_is_refused(expect_error):
 
 
 def test_older_release_is_refused_although_another_directory_is_current(exported):
+    shutil.copytree("build", exported.default_site_dir, dirs_exist_ok=True)
     file = Path("build/bootstrap/release.json")
     older = file.read_bytes()
     drain(exported)
@@ -543,8 +546,8 @@ def test_release_of_colleague_is_never_overwritten(run, exported, capsys, was_co
         drain(exported, "mistyped")
     drain(exported)
     assert read_release(served).settings.pause_seconds == 9
-    assert (read_release(served) == read_release("build")) == was_copied
-    assert str(served) in capsys.readouterr().err
+    assert (read_release(served).drained == ["db-c"]) == was_copied
+    assert was_copied or str(served) in capsys.readouterr().err
 
 
 def test_publishing_says_that_it_delivers_the_export_of_a_colleague(run):
@@ -559,6 +562,7 @@ def test_publishing_says_that_it_delivers_the_export_of_a_colleague(run):
 
 
 def test_colleague_who_publishes_meanwhile_in_another_directory_wins(run, exported):
+    shutil.copytree("build", exported.default_site_dir, dirs_exist_ok=True)
     drain(exported, "db-b")
     Path("bob.toml").write_text("pause_seconds = 9")
 

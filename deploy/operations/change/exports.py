@@ -5,7 +5,7 @@ releases, the web site and the nodes are asked which one they have.
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 from agent.config.release import MAX_RELEASE_BYTES, MAX_SIGNATURE_BYTES, Release
@@ -13,12 +13,14 @@ from deploy import CommandError
 from deploy.cluster.nodes_info import have_common_address
 from deploy.operations.change.download import download
 from deploy.release.edit import describe_release_changes, deserialize_release, is_same_cluster
+from deploy.release.mirrored_site import MirroredSite
 from deploy.release.publish import (
     CURRENT_RELEASE_PATH,
     DirectorySite,
     ReleaseSite,
     SignedRelease,
     cache_release,
+    fetch_latest_release,
     get_release_path,
     get_signature_path,
     load_cached_release,
@@ -32,6 +34,18 @@ from deploy.util.files import is_writable
 
 DOWNLOAD_PERIODS = 2
 """A node has downloaded a release from the directory that it reads within this many periods."""
+
+
+class UndecidedExportError(CommandError):
+    """Raised if nothing answers that could tell whether the newest release is served."""
+
+    def __init__(self, lagging: list[DirectorySite], holders: list[DirectorySite]) -> None:
+        super().__init__(
+            f"{holders[0].location} has a newer release than {lagging[0].location}, and neither the"
+            " web site nor a node answers to say which of them the nodes read. Delete the"
+            " subdirectory `bootstrap` of the directory that they do not read, and try again."
+        )
+        self.directories = [*holders, *lagging]
 
 
 def open_served_directories(
@@ -64,11 +78,7 @@ def set_exports_aside(state: StateDir, warn: Callable[[str], None]) -> bool:
     holders = [site for site, held in copies.items() if held.generation == newest.generation]
     served = find_served_generation(state, newest, holders)
     if served is None and holders:
-        raise CommandError(
-            f"{holders[0].location} has a newer release than {lagging[0].location}, and neither the"
-            " web site nor a node answers to say which of them the nodes read. Delete the"
-            " subdirectory `bootstrap` of the directory that they do not read, and try again."
-        )
+        raise UndecidedExportError(lagging, holders)
     current = [site for site, held in copies.items() if held.generation >= (served or 0)]
     if not current or current[-1] not in lagging:
         return False
@@ -81,6 +91,27 @@ def set_exports_aside(state: StateDir, warn: Callable[[str], None]) -> bool:
         f" replaces it in every directory, and leaves out its changes: {changes}."
     )
     return True
+
+
+def open_directories_apart(
+    state: StateDir, directories: list[DirectorySite]
+) -> Iterator[tuple[ReleaseSite, SignedRelease]]:
+    """Yield each release that the directories hold, oldest first, with a site for its holders."""
+    cached = load_cached_release(state.path)
+    copies = find_copies(state, cached)
+    generations = sorted({copies[site].generation for site in directories})
+    groups = [
+        [site for site in directories if copies[site].generation == generation]
+        for generation in generations
+    ]
+    # All of them are verified before any is changed.
+    newest = fetch_latest_release(groups[-1][0], cached, "")
+    if not cached or not newest:
+        return
+    earlier = [read_earlier_release(group[0], copies, cached) for group in groups[:-1]]
+    for group, release in zip(groups, [*earlier, newest], strict=True):
+        # Reading from all directories keeps the release numbers apart.
+        yield MirroredSite([*group, *directories], group), release
 
 
 def may_be_export(newest: Release, held: Release) -> bool:

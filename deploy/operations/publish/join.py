@@ -91,7 +91,7 @@ def prepare_join(nodes_file: Path, balancer: str, config: Path | None, *, signin
         session,
         DirectorySite(state.site_dir),
         state.path,
-        PublishOptions(settings, settings.file, nodes_file),
+        PublishOptions(settings, settings.file, nodes_file, is_config_named=bool(config)),
         with_application=has_published_application,
         is_join=True,
     )

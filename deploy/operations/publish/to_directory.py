@@ -75,7 +75,9 @@ def publish_to_directory(
         else:
             destination = open_one_directory(state, site, warn)
         previous = fetch_and_cache_release(destination, folder, key)
-        release, settings, warnings = prepare_release(session, cluster, previous, options, key)
+        release, settings, warnings = prepare_release(
+            session, cluster, site, previous, options, key=key
+        )
         key_dir = folder
         is_found_by_name = is_join or not state_dir
         if state and is_found_by_name and (problem := describe_wrong_key(release, settings, state)):
@@ -135,8 +137,10 @@ def open_cluster_for_site(
 def prepare_release(
     session: OperatorSession,
     cluster: NamedCluster,
+    site: DirectorySite,
     previous: SignedRelease | None,
     options: PublishOptions,
+    *,
     key: Path,
 ) -> tuple[Release, Settings, list[str]]:
     """Return the next release, the settings to apply to it, and warnings about unused input."""
@@ -145,7 +149,7 @@ def prepare_release(
         if nodes_info:
             cluster.validate_node_names(read_nodes_info(nodes_info))
         release = prepare_agent_update(session, previous.release, nodes_info)
-        settings, warnings = select_settings_to_publish(cluster, release, options)
+        settings, warnings = select_settings_to_publish(cluster, release, site, options)
     else:
         settings = name_new_cluster(cluster, options)
         nodes = cluster.find_nodes(nodes_info)
@@ -172,16 +176,22 @@ def name_new_cluster(cluster: NamedCluster, options: PublishOptions) -> Settings
 
 
 def select_settings_to_publish(
-    cluster: NamedCluster, release: Release, options: PublishOptions
+    cluster: NamedCluster, release: Release, site: DirectorySite, options: PublishOptions
 ) -> tuple[Settings, list[str]]:
     """Return the settings that `publish --to` applies to a release, and warnings about the rest.
 
     Raise `CommandError` if the settings file is for another cluster.
     """
     state = cluster.state
-    validate_config_fits_cluster(options, release.cluster, state.path if state else None)
+    try:
+        validate_config_fits_cluster(options, release.cluster, state.path if state else None)
+    except CommandError as error:
+        raise CommandError(
+            f"{error} If cluster {release.cluster} was published by mistake and has no nodes,"
+            f" delete {site.path / 'bootstrap'}, and publish again."
+        ) from error
     settings = replace(cluster.settings, name=release.cluster)
-    if not cluster.config or not state:
+    if not options.is_config_named or not state:
         return settings, []
     return settings, list(describe_undelivered_settings(settings, release, state))
 
