@@ -36,7 +36,11 @@ def test_new_agent_is_announced_before_the_release_is_signed(cluster, monkeypatc
 def test_lab_gets_web_hook_but_no_patch_window(cluster, monkeypatch, is_lab, window):
     if is_lab:
         monkeypatch.setattr(publish, "LAB_STATE_DIR", cluster.state)
-        monkeypatch.setattr(publish, "require_lab", lambda: Lab(build_lab_plan()))
+        monkeypatch.setattr("deploy.cli.publish.LAB_STATE_DIR", cluster.state)
+        monkeypatch.setattr(
+            "deploy.operations.lab.new_release.require_lab", lambda: Lab(build_lab_plan())
+        )
+        monkeypatch.setattr("deploy.operations.lab.project.PROJECT_FILE", cluster.state / "project")
     name = "shop" if is_lab else "lab"  # Only the lab accepts the file of another cluster.
     text = f'name = "{name}"\nnotify = "https://hooks.example.com"\npatch_window = "Sun 02:00"'
     output = publish_text(cluster, text)
