@@ -21,8 +21,8 @@ set_up lab python3-venv systemd-container mmdebstrap nftables iproute2 util-linu
     openssh-client openssl
 
 active_passive=$PWD/.venv/bin/active-passive
-cd deploy # A cluster.toml of your own in the top directory is not meant for this lab.
-"$active_passive" lab up
+# A cluster.toml of your own in the top directory is not meant for this lab.
+(cd deploy && "$active_passive" lab up)
 echo "Waiting until a node serves clients, and the other two are ready to take over."
 attempts_left=90
 while :; do
