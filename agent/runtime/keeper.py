@@ -27,7 +27,6 @@ KEEPER_UNIT_PROPERTIES = (
     "OOMScoreAdjust=-1000",
     "TimeoutStopSec=90",
 )
-PLANNED_STOP_FILE = "planned"
 KILL_LATENCY_SECONDS = 0.5  # A killed process may take this long to disappear.
 APACHE_TIME_FORMAT = "%Y%m%d%H%M%S"  # Apache compares the lease's end with its clock in this form.
 
@@ -52,12 +51,12 @@ def record_planned_stop(paths: Paths, term: int, stop_seconds: float) -> None:
 
     A failure to write must not prevent the demotion, which then has the usual limit.
     """
-    try_write_atomic(paths.runtime_dir / PLANNED_STOP_FILE, f"{term} {stop_seconds:g}\n")
+    try_write_atomic(paths.planned_stop, f"{term} {stop_seconds:g}\n")
 
 
 def read_planned_stop_seconds(paths: Paths, term: int) -> int | None:
     """Return the service's time to stop if a term ends in a planned move, or else None."""
-    text = read_optional_text(paths.runtime_dir / PLANNED_STOP_FILE) or ""
+    text = read_optional_text(paths.planned_stop) or ""
     match = re.fullmatch(rf"{term} ([0-9]{{1,2}})\n", text)
     return int(match[1]) if match else None
 

@@ -2,7 +2,7 @@
 
 systemd reports a unit's cgroup only while the unit runs, and may hang by then. But a cgroup has the
 name of its unit, so stop.sh can find it in any slice without systemd. A template in the list stands
-for all its instances.
+for all its instances. pam.sh reads the list too.
 """
 
 from collections.abc import Collection, Iterable
