@@ -24,16 +24,15 @@ CRON_JOBS_DIR = "/usr/local/lib/active-passive/cron"
 SYSTEM_CRONTAB = "/etc/crontab"
 USER_CRONTABS_DIR = "/var/spool/cron/crontabs"
 
-CRON_PATH_PATTERN = re.compile(
-    r"/etc/cron(tab|\.(d|hourly|daily|weekly|monthly|yearly)/[^./][^/]*)"
-)
+CRON_PERIODS = "hourly|daily|weekly|monthly|yearly"
+CRON_PATH_PATTERN = re.compile(rf"/etc/cron(tab|\.(d|{CRON_PERIODS})/[^./][^/]*)")
 CRON_VARIABLE_PATTERN = re.compile(r"""([A-Za-z_]\w*)\s*=\s*(["']?)(.*?)\2\s*""", re.ASCII)
 CRON_JOB_PATTERN = re.compile(
     r"(?P<schedule>@\w+|[-*\d]\S*(\s+\S+){4})\s+(?P<user>\w[\w.@$-]*)\s+"
     r"(?P<command>(\\.?|[^%\\])+)(?P<input>%.*)?"  # cron sends the text after a % to the command.
 )
-NODE_JOB_PATTERN = re.compile(r"\brun-parts\b.* /etc/cron\.")
-"""Matches the lines of /etc/crontab that run directories such as /etc/cron.daily."""
+NODE_JOB_PATTERN = re.compile(rf"\brun-parts\b.* /etc/cron\.({CRON_PERIODS})(?![\w.-])")
+"""Matches the lines of /etc/crontab that run Debian's own directories, such as /etc/cron.daily."""
 CRON_MAIL_VARIABLES = ("MAILTO", "MAILFROM", "CONTENT_TYPE", "CONTENT_TRANSFER_ENCODING")
 
 CRON_FILE_HEADER = """\

@@ -38,6 +38,12 @@ def test_system_crontab_still_runs_the_jobs_of_the_node_everywhere():
     assert cron.CRON_LAUNCHER_PATH in lines[-1]
 
 
+@pytest.mark.parametrize("directory", ["/etc/cron.billing", "/etc/cron.daily-billing"])
+def test_system_crontab_runs_a_directory_of_the_operator_on_the_active_node_only(directory):
+    files = cron.convert_cron_file("/etc/crontab", f"@daily root run-parts {directory}\n".encode())
+    assert cron.CRON_LAUNCHER_PATH in list_lines(files["/etc/crontab"])[-1]
+
+
 @pytest.mark.parametrize(
     ("path", "content"),
     [
