@@ -19,8 +19,9 @@ from agent.util.paths import Paths
 NODE_PACKAGES = frozenset({"anacron", "apache2", "cron", "logrotate", "systemd"})
 """The jobs of these packages look after the node itself."""
 
-CRON_GUARDS = (ACTIVE_TARGET, "/run/systemd/system")
-"""A cron file that tests for one of these runs on the active node only, or yields to a timer."""
+CRON_GUARDS = (ACTIVE_TARGET, "/run/systemd/system", "/active-passive/run-cron-job")
+"""A cron file that names one of these runs on the active node only, or yields to a timer. The last
+one is the launcher that agent/installer/cron.py gives to each cron file in `files`."""
 
 MAX_INSTALL_LOG_BYTES = 10_000_000
 DPKG_QUERY_TIMEOUT_SECONDS = 30

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from agent.installer.cron import convert_cron_file
 from tests.agent.support import loader
 from tests.support.messages import assert_names
 
@@ -66,6 +67,17 @@ def test_jobs_of_added_package_are_listed_with_advice_until_they_are_tied(paths)
     guarded = CRON_LINE.replace("poll", "systemctl is-active --quiet active.target && poll")
     Path(paths.root, "etc/cron.d/poller").write_text(guarded)
     assert [*loader.describe_package_jobs(paths)] == []
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [("/etc/cron.d/poller", CRON_LINE), ("/etc/cron.daily/poller", "#!/bin/sh\npoll\n")],
+)
+def test_cron_file_of_package_is_not_listed_once_it_is_in_files(paths, name, text):
+    install_package(paths, "poller", {name: text})
+    assert list_findings(paths) == [name]
+    Path(paths.root, name[1:]).write_bytes(convert_cron_file(name, text.encode())[name])
+    assert list_findings(paths) == []
 
 
 def test_package_of_image_counts_only_if_it_owns_a_unit_or_shared_directory(paths):
