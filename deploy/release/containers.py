@@ -25,6 +25,7 @@ FLAG_PATTERN = re.compile(
 """Matches the options before a subcommand that are not followed by a value."""
 LAUNCHER_PATTERN = re.compile(
     r"(ba|da)?sh|env|exec|flock|ionice|nice|nohup|runuser|setpriv|su|sudo|timeout|\w+=.*"
+    r"|if|then|elif|else|while|until|do"
 )
 PRINTING_PROGRAMS = frozenset(("echo", "logger", "printf"))
 CGROUPS_IN_UNIT_PATTERN = re.compile(r"""\bcgroups\s*[= ]\s*["']?(disabled|split)\b""")
@@ -65,7 +66,9 @@ def find_escaping_container(words: list[str], configuration: str) -> str | None:
     `configuration` is the text of all shipped files, which may hold further options for Podman.
     """
     names = [PurePosixPath(word).name for word in words]
-    position = next((i for i, name in enumerate(names) if ENGINE_PATTERN.fullmatch(name)), None)
+    engines = [index for index, name in enumerate(names) if ENGINE_PATTERN.fullmatch(name)]
+    # A user or a lock file may have the engine's name, as in `sudo -u podman podman run`.
+    position = next((index for index in engines if index + 1 not in engines), None)
     if position is None:
         return None
     is_launched = any(map(LAUNCHER_PATTERN.fullmatch, (names[0], words[0])))
@@ -83,7 +86,8 @@ def find_escaping_container(words: list[str], configuration: str) -> str | None:
         configuration = " ".join([*arguments, re.sub(r"(?m)^\s*Exec.*", "", configuration)])
     if engine.startswith("podman") and CGROUPS_IN_UNIT_PATTERN.search(configuration):
         return None
-    return f"{engine} {subcommand}"
+    groups = [word for word in arguments[: arguments.index(subcommand)] if word in COMMAND_GROUPS]
+    return " ".join([engine, *groups, subcommand])
 
 
 def select_files_of_service(

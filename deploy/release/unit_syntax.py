@@ -5,7 +5,7 @@ import re
 from deploy.release.service_files import convert_to_unix_text
 
 COMMENT_PATTERN = re.compile(r"(?m)^[ \t]*[#;].*\n?")
-SEPARATOR_PATTERN = re.compile(r"&&|\|\||;\s")
+SEPARATOR_PATTERN = re.compile(r"&&|\|\||;")
 
 
 def join_unit_lines(unit: bytes) -> str:

@@ -42,6 +42,11 @@ def build_with_file(destination, text, unit=PLAIN_UNIT):
         "/usr/bin/docker compose -f /opt/shop.yml --project-name=shop up -d",
         "/usr/local/bin/docker-compose up",
         "/bin/sh -c 'cd /opt/shop && exec docker compose up'",
+        "/bin/sh -c 'cd /opt/shop;docker compose up'",
+        "/bin/sh -c 'if test -d /opt/shop; then docker run shop; fi'",
+        "/bin/sh -c 'while true; do docker run shop; done'",
+        "/usr/bin/flock /run/lock/docker /usr/bin/docker run shop",
+        "/usr/bin/sudo -u podman podman run shop",
         "/usr/bin/su - shop -c 'podman run shop'",
         "/usr/bin/podman run \\\n# --cgroups=split \\\n  ${IMAGE}",
         "/usr/bin/podman run --cgroups=no-conmon shop",
@@ -55,12 +60,19 @@ def test_unit_that_starts_a_container_outside_itself_is_refused(command):
     assert_names(str(error.value), "shop.service", EXAMPLE)
 
 
+def test_refusal_names_the_command_without_its_options():
+    with pytest.raises(CommandError, match="`docker compose up`"):
+        build({"shop.service": "[Service]\nExecStart=docker compose -f shop.yml up -d\n"})
+
+
 @pytest.mark.parametrize(
     "lines",
     [
         "ExecStartPre=/usr/bin/podman pull shop",
         "ExecStart=/usr/bin/docker exec shop npm run start",
         "ExecStart=/usr/bin/docker compose -f up.yml exec shop run",
+        "ExecStart=/usr/bin/sudo docker exec builder docker run shop",
+        "ExecStartPre=/bin/sh -c 'until docker info; do echo docker start; done'",
         "ExecStop=/usr/bin/docker stop shop",
         "ExecStart=/usr/bin/docker -H ssh://builder run shop",
         "ExecStart=/usr/bin/podman run --cgroups=split shop",
