@@ -106,6 +106,9 @@ def find_restore_command(paths: Paths, edited_file: str) -> str | None:
     is_deleted = not Path(paths.root, edited_file.removeprefix("/")).exists()
     if not source or source in service.get("parts", {}):
         return None
+    # The installer rewrites a cron file. The jobs of the original would run on a passive node too.
+    if edited_file.startswith("/etc/cron"):
+        return None
     # `cp` would not restore a deleted file's mode, nor what a setup script has changed in the file.
     if is_deleted or service.get("script"):
         return None

@@ -196,6 +196,13 @@ def test_edit_is_undone_by_a_copy_if_that_restores_the_file(tmp_path, name, scri
     assert command == ("cp /etc/bootstrap/setup/a.conf /etc/edited" if is_copied else None)
 
 
+@pytest.mark.parametrize("path", ["/etc/crontab", "/etc/cron.d/bill", "/etc/cron.daily/bill"])
+def test_cron_file_is_not_restored_by_a_copy_whose_jobs_would_run_on_a_standby(tmp_path, path):
+    service = json.dumps({"files": {path: "bill"}})
+    write_files(tmp_path, {"etc/bootstrap/setup/service.json": service, path[1:]: "theirs"})
+    assert find_restore_command(Paths(str(tmp_path)), path) is None
+
+
 @pytest.mark.slow
 def test_purged_package_is_reported_until_the_installation_is_repeated(world):
     describe_service(world.root, "postgresql", "virtual-name")
