@@ -79,7 +79,7 @@ def test_rollout_failure_is_reported_with_troubleshooting_hint():
     lines += describe_rollout_failure(view, "v2")
     assert "\n".join(lines).count("shop.service failed") == 1
     assert lines[-2].endswith(" logs node2")
-    assert_names(lines[-1], "publish --config")
+    assert_names(lines[-1], "`publish`")
 
 
 def test_earlier_failed_version_does_not_abort_wait_for_current_rollout():
