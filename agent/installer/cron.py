@@ -22,6 +22,7 @@ CRON_UNIT = "cron.service"
 CRON_LAUNCHER_PATH = "/usr/local/lib/active-passive/run-cron-job"
 CRON_JOBS_DIR = "/usr/local/lib/active-passive/cron"
 SYSTEM_CRONTAB = "/etc/crontab"
+ANACRONTAB = "/etc/anacrontab"
 USER_CRONTABS_DIR = "/var/spool/cron/crontabs"
 
 CRON_PERIODS = "hourly|daily|weekly|monthly|yearly"
@@ -122,6 +123,16 @@ def convert_crontab(path: str, text: str) -> dict[str, str]:
     return {**scripts, path: CRON_FILE_HEADER + "".join(f"{line}\n" for line in lines)}
 
 
+def refuse_own_anacron_jobs(text: str) -> None:
+    """Raise `RefusalError` if an anacrontab has a job of the service that every node would run."""
+    for job in re.findall(r"(?m)^[ \t]*[\d@].*", text):
+        if not NODE_JOB_PATTERN.search(job) and "systemctl is-active" not in job:
+            raise make_cron_refusal(
+                f"the jobs in {ANACRONTAB} would run on every node; install each of them as a"
+                " script in /etc/cron.daily, /etc/cron.weekly or /etc/cron.monthly instead"
+            )
+
+
 def convert_cron_file(path: str, content: bytes) -> dict[str, bytes]:
     """Return the files to install for an entry of `files`, or nothing if it has no cron job.
 
@@ -133,6 +144,8 @@ def convert_cron_file(path: str, content: bytes) -> dict[str, bytes]:
             f"{path} cannot be limited to the active node; install the file as /etc/cron.d/NAME,"
             f" and put the user `{name}` before each command"
         )
+    if path == ANACRONTAB:
+        refuse_own_anacron_jobs(content.decode(errors="surrogateescape"))
     if not CRON_PATH_PATTERN.fullmatch(path) or not re.search(rb"(?m)^\s*[^\s#]", content):
         return {}
     if (valid_name := re.sub(r"[^A-Za-z0-9_-]", "-", name)) != name:

@@ -59,6 +59,12 @@ def test_file_without_a_job_is_installed_as_it_is(path, content):
     assert cron.convert_cron_files({path: content}) == {}
 
 
+def test_anacrontab_with_only_debians_jobs_and_guarded_ones_is_accepted():
+    own = b"START_HOURS_RANGE=3-22\n1\t5\tcron.daily\trun-parts --report /etc/cron.daily\n"
+    guarded = b"@monthly 5 bill systemctl is-active --quiet active.target && /opt/bill\n"
+    assert cron.convert_cron_file("/etc/anacrontab", own + guarded) == {}
+
+
 def test_job_of_an_unknown_user_is_refused():
     files = cron.convert_cron_files({PATH: b"@daily root true\n* * * * * php7 /opt/job.php\n"})
     with pytest.raises(RefusalError) as refusal:

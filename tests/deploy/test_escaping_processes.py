@@ -126,6 +126,7 @@ def test_podman_is_accepted_if_its_configuration_keeps_containers_in_the_unit():
         ("/etc/cron.d/billing", "@reboot root bill\n", "`units`"),
         ("/etc/cron.daily/billing", "bill\n", "#!/bin/sh"),
         ("/var/spool/cron/crontabs/app", "@daily bill\n", "/etc/cron.d/"),
+        ("/etc/anacrontab", "1 5 billing /opt/bill\n", "/etc/cron.daily"),
     ],
 )
 def test_cron_file_that_would_not_run_is_refused(destination, text, remedy):

@@ -17,7 +17,7 @@ from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "50e6865e7ee9817d66210172f3f94e187eb2c4f532973a85bc21c70e1e62c18e",
+    INSTALLER_ENTRY_MODULE: "d931bf1c15143f33d6ea9cb4c7dc7e0bdf54c0671730efdf0dfc1d3073d9669d",
     CHECK_ENTRY_MODULE: "15c8c9fca554d84e8bbe06f788bd721f364a979f3bd856d3b49ec82f4b2757f5",
 }
 """The hashes of the bundled programs, recorded here so that their test needs no Git history."""
