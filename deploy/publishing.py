@@ -12,6 +12,7 @@ from typing import NamedTuple
 from agent import __version__
 from agent.config.release import Release
 from deploy import CommandError
+from deploy.cluster.omitted_settings import REMOVED_SERVICE_NOTICE
 from deploy.release.edit import build_agent, drop_expired_directives, find_release_changes
 from deploy.release.publish import (
     UPDATE_TOOL_HINT,
@@ -100,6 +101,8 @@ def review_change(change: ReleaseChange, now: float) -> ReleaseReview:
         warnings = review_agent(site, previous, folder, may_downgrade=change.may_downgrade)
     key_file = StateDir(folder or Path()).key_file
     validate_files_not_deleted(site, folder, release, change.code, change.files)
+    if previous and previous.application and not release.application:
+        warnings.append(REMOVED_SERVICE_NOTICE)
     in_effect = drop_expired_directives(previous, now) if previous else None
     return ReleaseReview(
         changes=find_release_changes(in_effect, release),

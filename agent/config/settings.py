@@ -84,8 +84,9 @@ class SharedSettings:
     )
     cluster_port: int = define_setting(
         80,
-        "Port where the nodes serve the probe, their heartbeats and their status. A new cluster"
-        " cannot use 22, 65535, or a port that Azure does not probe.",
+        "Port where the nodes serve the probe, their heartbeats and their status. With a service,"
+        " the default is 8001. A new cluster cannot use 22, 65535, or a port that Azure does not"
+        " probe.",
         range(1, 65_536),
         delivery=Delivery.CREATION,
     )

@@ -64,6 +64,9 @@ def find_outdated_files(
     current_settings = timing_settings(settings.timing) | vars(settings)
     rollout_names = (*BASE_TIMING_SETTINGS, *list_shared_settings(Delivery.ROLLOUT))
     overrides = release.settings.select(rollout_names) if release else {}
+    if release and "stop_seconds" in release.file_settings:
+        # No value expresses this default, so a release lacks the setting once its line is deleted.
+        overrides.setdefault("stop_seconds", None)
     period_seconds = overrides.get("period_seconds", settings.timing.period_seconds)
     nodes = release.nodes if release else read_nodes(paths)
     texts = render_node_files(period_seconds, settings.cluster_port, settings.bootstrap_url, nodes)
@@ -83,10 +86,11 @@ def find_outdated_files(
     return changed | dict.fromkeys(obsolete, "")
 
 
-def replace_conf_values(conf: str, values: Mapping[str, float | str]) -> str:
+def replace_conf_values(conf: str, values: Mapping[str, float | str | None]) -> str:
     """Return the text of a `loader.conf` with the given settings replaced or added.
 
-    Existing lines for these settings are removed, and the new values are appended at the end.
+    Existing lines for these settings are removed, and the new values are appended at the end. The
+    value None only removes a setting.
     """
     kept = [line for line in conf.split("\n") if split_conf_line(line)[0].lower() not in values]
     lines = ["\n".join(kept).rstrip()]
@@ -94,7 +98,8 @@ def replace_conf_values(conf: str, values: Mapping[str, float | str]) -> str:
     if "[loader]" not in map(strip_conf_line, kept):
         lines.append("[loader]")
     for name, value in values.items():
-        lines.append(f"{name} = {format_setting_value(value)}")
+        if value is not None:
+            lines.append(f"{name} = {format_setting_value(value)}")
     return "\n".join(lines) + "\n"
 
 

@@ -15,8 +15,10 @@ from deploy import CommandError
 from deploy.cli.cluster_selection import get_state_root
 from deploy.cli.options import PATH_TYPE, key_option, setting_options
 from deploy.cloud_init import embeds_setup_files, find_public_setup_files, render_user_data
+from deploy.cluster.omitted_settings import refuse_omitted_settings
 from deploy.cluster.plan import build_plan
 from deploy.cluster.settings import LOADER_CONF_SETTINGS, Settings, load_settings
+from deploy.operations.change.omitted_settings import guess_unknown_port, review_omitted_settings
 from deploy.operations.publish.user_data import open_cluster_for_node
 from deploy.release.application import build_application_files
 from deploy.release.edit import (
@@ -158,7 +160,7 @@ def load_node_settings(
 ) -> Settings:
     """Return a node's settings from the options, the release, cluster.toml and the saved ones."""
     if not release:
-        return load_settings(None, options)
+        return review_omitted_settings(load_settings(None, options), None, state.path)
     published = {name: release.settings.by_name[name] for name in RELEASE_CLUSTER_SETTINGS}
     settings = load_settings(None, {"name": release.cluster} | published | options)
     # No release carries these settings, but a node needs them.
@@ -168,6 +170,8 @@ def load_node_settings(
         for name in ("cluster_port", "disk_gib")
         if name not in settings.explicit_names and str(saved.get(name)).isdecimal()
     }
+    unverified = guess_unknown_port(settings, missing)
+    refuse_omitted_settings(settings, unverified, unverified=unverified)
     return replace(settings, **missing)
 
 

@@ -16,6 +16,7 @@ from deploy.cluster.settings import load_settings
 from deploy.display.console import create_plain_console
 from deploy.display.plan import print_plan
 from deploy.lab import LOAD_BALANCER_IP
+from deploy.operations.change.omitted_settings import validate_planned_settings
 from deploy.release.application import build_application_files
 from deploy.release.publish import load_cached_release
 from deploy.release.published_secrets import review_secrets
@@ -43,6 +44,7 @@ def plan_command(
     # The files are read only to validate them.
     build_application_files(plan.settings, partial(click.echo, err=True))
     state = get_state_dir(settings.name)
+    validate_planned_settings(settings, state)
     release = load_cached_release(state.path) if settings.secrets else None
     for message in review_secrets(settings, release, state.key_file):
         click.echo(message, err=True)

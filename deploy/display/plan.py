@@ -83,11 +83,12 @@ def render_firewall_table(plan: Plan) -> Table:
             source = "the nodes"
         elif is_url(rule.source):
             source = "this computer's address"
-        numbers = ports_by_rule.setdefault(replace(rule, port=None, source=source), [])
-        if rule.port is not None:
+        port_range = rule.port if isinstance(rule.port, str) else None
+        numbers = ports_by_rule.setdefault(replace(rule, port=port_range, source=source), [])
+        if isinstance(rule.port, int):
             numbers.append(rule.port)
     for rule, numbers in ports_by_rule.items():
-        for ports in format_number_ranges(numbers) or ["any"]:
+        for ports in format_number_ranges(numbers) or [str(rule.port or "any")]:
             table.add_row(rule.name, str(rule.priority), rule.protocol, ports, rule.source)
     return table
 

@@ -5,8 +5,9 @@ from collections.abc import Iterator
 
 from agent.config.release import Release
 from agent.config.settings import format_setting_value
+from deploy.cluster.client_filter import is_placeholder
 from deploy.cluster.operating_systems import DEBIAN_13, TESTED_SYSTEMS, find_image_system
-from deploy.cluster.plan import Plan
+from deploy.cluster.plan import Plan, has_unknown_peers, wants_network_filter
 from deploy.cluster.ports import Port, format_ports
 from deploy.cluster.settings import INTERNET
 
@@ -20,17 +21,8 @@ PERMANENT_SETTINGS = (
     "public_ips",
 )
 EVERYBODY = (INTERNET, "0.0.0.0/0")
-PLACEHOLDER_RANGE = "192.0.2.0/24"
-"""The `http_from` of `init` and the examples. RFC 5737 reserves it, so no client is in it."""
 PLACEHOLDER_URL_PATTERN = re.compile(r"https?://([\w-]+\.)*example\.(com|net|org)([:/]|$)")
 """RFC 2606 reserves these domains for examples, such as the `notify` that `init` writes."""
-VIRTUAL_NETWORK_NOTICE = (
-    "`http_from` and `ssh_from` do not restrict the virtual network or its peered networks. To"
-    " do that, first list all your clients and operators in these settings. Then add your own"
-    " Deny rule for SSH and `ports` to each node's network security group, with a priority of 200"
-    " or more. Never deny `cluster_port`, even if `ports` lists it. The rule survives `azure up`,"
-    " but not a deployment of the template."
-)
 
 
 def describe_permanent_settings(plan: Plan) -> str:
@@ -51,10 +43,24 @@ def describe_production_gaps(plan: Plan, release: Release | None = None) -> list
     """
     gaps = [*find_operational_gaps(plan, release), *find_network_gaps(plan, is_new=release is None)]
     lines = ["Still missing for production:", *(f"- {gap}" for gap in gaps)] if gaps else []
-    # This is not listed as missing, because the operator may already have such a rule.
+    # This is not listed as missing, because the operator may already have a rule against it.
     if plan.settings.frontend == "internal" or plan.settings.subnet:
-        lines.append(VIRTUAL_NETWORK_NOTICE)
+        lines.append(describe_open_network(plan))
     return lines
+
+
+def describe_open_network(plan: Plan) -> str:
+    """Return which ports every machine in the virtual network can reach despite the filters."""
+    settings = plan.settings
+    open_ports = list(plan.ports)
+    if wants_network_filter(settings):
+        own_port = Port("Tcp", settings.cluster_port)
+        open_ports = [own_port] if own_port in plan.ports and has_unknown_peers(settings) else []
+    targets = f"SSH and to port {format_ports(open_ports)}" if open_ports else "SSH"
+    return (
+        f"The virtual network and its peered networks can connect to {targets}. To restrict them,"
+        " see docs/azure-operate.md#restrict-the-virtual-network."
+    )
 
 
 def describe_untested_image(image: str) -> str:
@@ -72,14 +78,7 @@ def describe_untested_image(image: str) -> str:
 def find_operational_gaps(plan: Plan, release: Release | None) -> Iterator[str]:
     """Yield a sentence for each missing setting that would report or prevent an outage."""
     settings = plan.settings
-    has_notify = bool(settings.notify)
-    has_patch_window = bool(settings.patch_window)
-    # The nodes keep the published value of a setting that the file does not mention.
-    if release and "notify" not in settings.explicit_names:
-        has_notify = bool(release.encrypted_webhook_url)
-    if release and "patch_window" not in settings.explicit_names:
-        has_patch_window = bool(release.settings.patch_window)
-    if not has_notify:
+    if not settings.notify:
         yield "Without `notify`, nobody is told about a failover or an outage."
     elif PLACEHOLDER_URL_PATTERN.match(settings.notify):
         yield "Nobody is told about an outage, because `notify` is only an example. Set your own."
@@ -90,7 +89,7 @@ def find_operational_gaps(plan: Plan, release: Release | None) -> Iterator[str]:
         )
     if settings.service and not settings.service.check:
         yield "Without `check` in [service], a service that hangs causes no failover."
-    if not has_patch_window:
+    if not settings.patch_window:
         yield (
             "Without `patch_window`, each node installs updates on its own schedule, which can"
             " restart your service."
@@ -106,15 +105,10 @@ def find_network_gaps(plan: Plan, *, is_new: bool) -> Iterator[str]:
     ports = format_ports(plan.ports)
     if any(source in EVERYBODY for source in settings.http_from):
         yield f"Everybody can connect to port {ports}. Set `http_from` to your clients' addresses."
-    elif settings.frontend == "public" and settings.http_from == (PLACEHOLDER_RANGE,):
-        yield (
-            f"Nobody can connect to port {ports}, because `http_from` is only an example. Set it to"
-            " your own and your clients' addresses."
-        )
-    elif settings.http_from == (PLACEHOLDER_RANGE,):
+    elif is_placeholder(settings.http_from):
         yield (
             f"`http_from` is only an example, so it admits no client to port {ports}. Set it to"
-            " your own and your clients' addresses, or a Deny rule would block them all."
+            " your own and your clients' addresses."
         )
     if any(source in EVERYBODY for source in settings.ssh_from):
         yield "Everybody can connect to SSH. Set `ssh_from` to your operators' addresses."

@@ -176,8 +176,7 @@ def plan_temporary_cluster(
     values |= generate_temporary_key(key_dir)
     validate_ssh_keygen()
     validate_openssl()
-    # The checks run from this computer, so the default public frontend must not be replaced.
-    explicit_names = frozenset({"frontend", "setup"})
+    explicit_names = frozenset(values) - {"service", "size"}
     # The advice on VM sizes depends on whether the operator chose the size.
     explicit_names |= operator_settings.explicit_names & {"size"}
     settings = Settings(**values, explicit_names=explicit_names)

@@ -19,6 +19,9 @@ OFFICE, HOME, HOTEL = "198.51.100.7", "198.51.100.8", "198.51.100.9"
 
 @pytest.mark.parametrize("command", ["up --yes", "plan", "template", "down --yes"])
 def test_other_subscription_than_the_saved_one_is_refused(standing, command):
+    standing.write_settings(
+        image="Debian:debian-13:13-gen2:latest", http_from=["Internet"], cluster_port=80
+    )
     standing.environment["AZURE_SUBSCRIPTION_ID"] = OTHER_SUBSCRIPTION
     endpoints = standing.read_state("endpoints")
     output = standing.run(*command.split()).expect_error()

@@ -23,7 +23,8 @@ def test_shared_disk_is_deleted_only_on_explicit_request(operator):
     operator.run("plan").expect_success()
 
     operator.write_settings()  # Like a colleague whose cluster.toml lacks the disk.
-    assert operator.run("plan").code == 0
+    assert_names(operator.run("plan").expect_error(), "disk_gib = 64")
+    operator.write_settings(disk_gib=0)
     operator.azure.remove_vm("node2")
     refused = operator.run("up", "--yes")
     assert_names(refused.output, "node2", "'active'", "node1", "--disk-gib 64`")

@@ -180,6 +180,7 @@ def delete_cluster_key(operator):
 def delete_vm_with_shared_disk(operator):
     follow_hints_until_created(operator, "--disk-gib", "64")
     operator.azure.remove_vm("node2")
+    return ["--disk-gib", "0"]
 
 
 def use_image_with_unaccepted_terms(operator):

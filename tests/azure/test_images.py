@@ -1,12 +1,11 @@
 """Tests of VM images from the marketplace and from a company's gallery."""
 
-import json
-
 import pytest
 
 from tests.azure.support.fake_azure.azure import SUBSCRIPTION
 from tests.azure.support.helpers import run_up
 from tests.azure.support.scenarios import NETWORK_GROUP, add_existing_network, read_documented_role
+from tests.azure.support.templates import generate_template
 
 GALLERY = (
     f"/subscriptions/{SUBSCRIPTION}/resourceGroups/{NETWORK_GROUP}/providers/Microsoft.Compute"
@@ -41,7 +40,7 @@ def test_deployment_is_refused_until_vm_image_terms_are_accepted(operator, image
     operator.azure.accepted.add(("hardened", "ubuntu", "level-1"))
     run_up(operator)
     assert operator.azure.get_resource("virtualMachines", "node1")["plan"] == PLAN
-    template = json.JSONDecoder().raw_decode(operator.run("template").output)[0]
+    template = generate_template(operator)
     assert [one["plan"] for one in template["resources"] if "plan" in one] == [PLAN] * 3
     assert operator.run("plan").code == 0
 

@@ -9,6 +9,7 @@ from tests.azure.support.released_commands import released
 from tests.azure.support.scenarios import PRIVATE_SETTINGS
 from tests.azure.support.templates import deploy_template, generate_template
 from tests.support.messages import assert_names
+from tests.support.printed_lines import paste_printed_lines
 from tests.support.released import PREVIOUS_RELEASE
 
 __all__ = ["released"]  # Makes the fixture available here.
@@ -20,6 +21,8 @@ def old_cluster(operator, released, request):
     operator.write_settings(**PRIVATE_SETTINGS)
     released.create_cluster(request.param)
     released.run(PREVIOUS_RELEASE, "publish")
+    refusal = operator.run("plan").expect_error()
+    assert "region" in paste_printed_lines(refusal, operator.folder / "cluster.toml")
     operator.azure.log.records.clear()
     return operator
 

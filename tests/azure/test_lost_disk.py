@@ -47,7 +47,7 @@ def run_printed_command(operator, output):
 
 @pytest.mark.parametrize("with_vms", [False, True])
 def test_lost_disk_is_replaced_only_by_the_printed_command(operator, with_vms):
-    operator.write_settings(disk_gib=4)
+    operator.write_settings(disk_gib=4, image="Debian:debian-13:13-gen2:latest")
     run_up(operator)
     lose_disk(operator, with_vms=with_vms)
     assert_names(operator.run("plan").expect_error(), "--new-disk`")

@@ -7,6 +7,7 @@ import copy
 
 import pytest
 
+from deploy.cluster.operating_systems import DEBIAN_13
 from tests.azure.support.helpers import run_up
 from tests.azure.support.lost_vms import delete_vms, replace_vms
 from tests.azure.support.templates import deploy_template, generate_template
@@ -29,7 +30,7 @@ def assert_disk_is_attached_and_untouched(operator, disk):
 
 
 def test_all_vms_are_created_again_on_the_old_disk(operator):
-    operator.write_settings(disk_gib=64)
+    operator.write_settings(disk_gib=64, image=DEBIAN_13.image)
     run_up(operator)
     disk = copy.deepcopy(read_disk(operator))
     nodes = operator.read_state("nodes_info")
@@ -41,7 +42,7 @@ def test_all_vms_are_created_again_on_the_old_disk(operator):
 @pytest.mark.long
 @pytest.mark.parametrize("lost", [NODES[:2], NODES], ids=["two", "all"])
 def test_template_creates_the_lost_vms_on_the_old_disk(operator, lost):
-    operator.write_settings(disk_gib=64)
+    operator.write_settings(disk_gib=64, image=DEBIAN_13.image)
     assert deploy_template(operator, generate_template(operator)).status_code == 201
     run_up(operator)
     disk = copy.deepcopy(read_disk(operator))

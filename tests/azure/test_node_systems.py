@@ -10,7 +10,7 @@ from deploy.release.service_stop import ServiceStop, begin_stop
 from deploy.release.signing import sign_data
 from tests.azure.support.helpers import create_cluster, run_up
 from tests.azure.support.scenarios import read_documented_role
-from tests.azure.support.templates import generate_template
+from tests.azure.support.templates import generate_template, run_template
 from tests.support.fake_status import make_status_page
 from tests.support.http_server import open_web_servers
 from tests.support.messages import assert_names
@@ -92,9 +92,9 @@ def test_replaced_node_starts_drained_if_its_release_differs(
 def test_node_is_drained_before_its_vm_exists_although_no_node_responds(operator):
     create_cluster(operator)
     operator.azure.remove_vm("node1")
-    operator.write_settings(image=DEBIAN_13)
+    operator.write_settings(image=DEBIAN_12)
     output = operator.run("up", "--yes").expect_success()
-    assert_names(output, "Debian 13", "node2 was created with Ubuntu 24.04")
+    assert_names(output, "Debian 12", "node2 was created with Debian 13")
     assert read_drained(operator) == ["node1"]
     paths = [request.path.lower() for request in operator.azure.log.list_requests("PUT")]
     uploads = [index for index, path in enumerate(paths) if path.endswith("bootstrap/release.json")]
@@ -115,7 +115,7 @@ def test_node_that_has_the_data_during_a_stop_is_not_replaced(operator):
 
 def test_last_serving_node_is_not_replaced_with_another_release(operator):
     create_cluster(operator)
-    operator.write_settings(image=DEBIAN_13)
+    operator.write_settings(image=DEBIAN_12)
     for name in ("node3", "node2"):
         operator.azure.remove_vm(name)
         run_up(operator)
@@ -129,8 +129,8 @@ def test_upgrade_in_place_is_pointed_out_by_up_and_template(operator, web):
     operator.write_settings(cluster_port=web.port)
     run_up(operator)
     report_systems(operator, web, node1="ubuntu 26.04")
-    for command in ("up", "template"):
-        assert_names(operator.run(command).expect_success(), "`image`", "node1 runs Ubuntu 26.04")
+    for output in (operator.run("up").expect_success(), run_template(operator)):
+        assert_names(output, "`image`", "node1 runs Ubuntu 26.04")
     assert read_drained(operator) == []
 
 

@@ -120,6 +120,8 @@ def test_cluster_with_custom_web_server_has_no_storage_account(operator):
     paths = [record.request.path for record in operator.azure.log.records]
     assert not any("/storageAccounts" in path for path in paths)  # Some clouds lack this API.
     operator.write_settings(**PRIVATE_SETTINGS)
+    assert_names(operator.run("plan").output, f'web_site = "{CUSTOM_SITE_URL}"')
+    operator.write_settings(**PRIVATE_SETTINGS, web_site="public")
     assert_names(operator.run("plan").output, f"--web-site={CUSTOM_SITE_URL}`", f"{NAME}-2`")
     operator.write_settings(**PRIVATE_SETTINGS, web_site=CUSTOM_SITE_URL)
     release = json.loads((operator.state / "site" / "bootstrap" / "release.json").read_text())

@@ -293,7 +293,8 @@ def test_policy_error_does_not_suggest_deleting_shared_disk(newcomer):
     for name in ("node1", "node2", "node3"):
         newcomer.azure.forget(newcomer.azure.get_resource("virtualMachines", name)["id"].lower())
     newcomer.azure.storage_closed = True
-    (hint,) = follow_hints(newcomer, "--tags", "CostCenter=7")
+    without_disk = ("--disk-gib", "0", "--image", "Debian:debian-13:13-gen2:latest")
+    (hint,) = follow_hints(newcomer, "--tags", "CostCenter=7", *without_disk)
     assert EXEMPTION in hint
 
 

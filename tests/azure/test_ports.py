@@ -64,8 +64,12 @@ The operator can still reach the nodes behind an internal load balancer.
     - AllowHttpFromInternet: Tcp 80 from Internet
     + all-ports: All 0, 4 min, reset
     + AllowAllFromRanges: * * from 10.0.0.0/8
+    + AllowHttpFromProbe: Tcp 80 from AzureLoadBalancer
     + AllowHttpFromOperator: Tcp 80 from 192.0.2.77/32
-    + AllowHttpFromPeers: Tcp 80 from PUBLIC
+    + DenyHttpFromOthers: Tcp 80 from *
+    + DenyTcpFromOthers: Tcp 1-21 23-79 81-65535 from *
+    + DenyUdpFromOthers: Udp * from *
+    + AllowHttpFromPeers: Tcp 80 from PUBLIC PRIVATE
 
 Restricted nodes allow the public addresses of their peers.
     http_from = "203.0.113.0/24"

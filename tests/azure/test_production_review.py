@@ -10,6 +10,7 @@ from deploy.lab.variants.old_release import extract_commit
 from tests.azure.support.helpers import create_cluster, list_mutations, run_up, take_snapshot
 from tests.azure.support.templates import deploy_template, generate_template
 from tests.support.messages import assert_names
+from tests.support.printed_lines import paste_printed_lines
 from tests.support.released import PREVIOUS_RELEASE, read_released_file
 
 READY = {
@@ -20,20 +21,19 @@ READY = {
 
 
 def test_permanent_settings_and_gaps_are_listed_before_confirmation_and_not_refused(operator):
+    operator.write_settings(http_from="Internet")
     with (operator.folder / "cluster.toml").open("a") as file:
         file.write('[service]\nunits = ["shop"]\n')
     output = operator.run("up", typed="y\n").expect_success()
     review = output.partition("Apply these changes?")[0]
-    assert_names(review, "region = swedencentral", "cluster_port = 80", "nodes = 3")
+    assert_names(review, "region = swedencentral", "cluster_port = 8001", "nodes = 3")
     assert "web_site =" not in review  # A public storage account can be made private.
     assert_names(review, "`notify`", "`check`", "`patch_window`", "`http_from`")
 
 
-def test_settings_that_the_nodes_already_have_are_not_listed_as_missing(operator):
+def test_settings_that_the_file_has_are_not_listed_as_missing(operator):
     create_cluster(operator)
     operator.write_settings(**READY)
-    run_up(operator)
-    operator.write_settings(http_from="198.51.100.0/25")
     output = operator.run("up", "--yes").expect_success()
     assert "production" not in output
     assert "cluster_port" not in output
@@ -41,7 +41,7 @@ def test_settings_that_the_nodes_already_have_are_not_listed_as_missing(operator
 
 def test_advised_deny_rule_survives_up_but_not_the_template(operator):
     operator.write_settings(frontend="internal")
-    assert_names(operator.run("up", "--yes").expect_success(), "Deny", "`cluster_port`", 200)
+    assert_names(operator.run("up", "--yes").expect_success(), "virtual network", "SSH")
     rules = operator.azure.get_firewall_rules("node1")
     assert max(rule["priority"] for rule in rules.values()) < 200
     deny = {"priority": 200, "access": "Deny", "sourceAddressPrefix": "*"}
@@ -64,12 +64,11 @@ def run_released(operator, checkout, command, *options):
 
 
 def drop_custom_data(value):
-    """Return a template without the VMs' first-boot files, which come from the current agent."""
+    """Return a template without the VMs' first-boot files and the notes on the rule for SSH."""
+    varying = ("customData", "firstBoot", "description")
     return json.loads(
         json.dumps(value),
-        object_hook=lambda fields: {
-            key: fields[key] for key in fields if key not in ("customData", "firstBoot")
-        },
+        object_hook=lambda fields: {key: fields[key] for key in fields if key not in varying},
     )
 
 
@@ -88,6 +87,9 @@ def test_released_cluster_gets_only_the_new_agent_from_up_and_template(
     old_resources = take_snapshot(operator)["resources"]
     operator.azure.log.records.clear()
 
+    paste_printed_lines(
+        operator.run("up", "--yes").expect_error(), operator.folder / "cluster.toml"
+    )
     operator.run("up", "--yes").expect_success()
     assert [
         one.path for one in list_mutations(operator.azure) if "/subscriptions/" in one.path

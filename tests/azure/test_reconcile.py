@@ -21,7 +21,6 @@ from tests.support.messages import assert_names
     ("prepare", "settings", "line"),
     [
         (WITHOUT_LOOK_TAG, {"look_seconds": 20}, "\nlook_seconds = 20\n"),
-        (WITHOUT_LOOK_TAG, {}, "\nlook_seconds = 20\n"),
         (WITHOUT_PAUSE_TAG, {}, f"\npause_seconds = {AgentSettings().timing.pause_seconds}\n"),
     ],
 )

@@ -22,6 +22,7 @@ from deploy.release.edit import build_agent
 from deploy.release.signing import decrypt_text
 from tests.azure.support.released_commands import released
 from tests.support.messages import assert_names
+from tests.support.printed_lines import paste_printed_lines
 from tests.support.recordings import find_changes
 from tests.support.released import (
     BEFORE_SIGNED_RELEASES,
@@ -122,6 +123,8 @@ def test_cluster_of_a_release_keeps_everything(operator, released, version, monk
         assert_names(refusal, version, PREVIOUS_VERSION)
         assert azure.web_files == site
         released.run(PREVIOUS_RELEASE, "publish", *cluster)
+    config = operator.folder / "cluster.toml"
+    paste_printed_lines(operator.run("plan").expect_error(), config)
     change(operator, "publish")
 
     assert azure.web_files["bootstrap/loader.py"] == build_agent()

@@ -85,7 +85,8 @@ def test_windows_and_linux_publish_the_same_version(newcomer, network, windows):
     origin.mkdir()
     advice = windows.run("active-passive", "init", "mariadb", cwd=origin)
     assert "  active-passive azure plan\n" in advice
-    commit_project(origin, network.settings | {"name": CLUSTER, "ssh_from": ["10.77.0.0/24"]})
+    sources = {"ssh_from": ["10.77.0.0/24"], "http_from": ["10.78.0.0/24"]}
+    commit_project(origin, network.settings | sources | {"name": CLUSTER})
     clone_project(origin, project, "--config", "core.autocrlf=true")
     windows.run("cmd", "/c", "active-passive agent > loader.py", cwd=windows.home)
     is_same_agent = (windows.home / "loader.py").read_bytes() == build_agent()

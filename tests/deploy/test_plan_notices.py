@@ -10,7 +10,7 @@ from deploy import CommandError
 from deploy.cli.init import init_command
 from deploy.cli.plan import plan_command
 from deploy.util.checkout import CHECKOUT_DIR
-from tests.support.messages import assert_names, raises_naming
+from tests.support.messages import raises_naming
 
 SUBNET = (
     "/subscriptions/00000000-0000-0000-0000-000000000000/resourceGroups/shared/providers"
@@ -55,9 +55,9 @@ def test_plan_command_names_ports_that_everybody_or_nobody_can_reach(option, gap
         (f"disk_gib = 4\n{SERVICE}", "`directories`", True),
         (f'disk_gib = 4\n{SERVICE}directories = ["/var/lib/shop"]', "`directories`", False),
         (SERVICE, "`directories`", False),
-        ('frontend = "internal"', "Deny rule", True),
-        (f'subnet = "{SUBNET}"', "Deny rule", True),
-        ("", "Deny rule", False),
+        ('frontend = "internal"', "peered", True),
+        (f'subnet = "{SUBNET}"', "peered", True),
+        ("", "peered", False),
     ],
 )
 def test_plan_command_names_settings_that_do_less_than_they_seem(
@@ -83,16 +83,17 @@ def mariadb_project(tmp_path, monkeypatch):
 
 
 @pytest.mark.usefixtures("mariadb_project")
-def test_plan_command_flags_placeholder_before_it_recommends_deny_rule():
+def test_plan_command_flags_placeholder_of_an_internal_cluster():
     gap = re.compile(r"^- [^`]*`http_from`", re.MULTILINE)
     assert gap.search(run_plan("--frontend=internal"))
     assert not gap.search(run_plan("--frontend=internal", "--http-from=10.1.0.0/16"))
 
 
-@pytest.mark.wording
-def test_deny_rule_advice_says_to_list_clients_first():
-    """Without `http_from`, an internal cluster has no rule that admits clients."""
-    assert_names(" ".join(run_plan("--frontend=internal").split()), "first list all your clients")
+@pytest.mark.parametrize(("options", "is_open"), [([], True), (["--http-from=10.1.0.0/16"], False)])
+def test_plan_command_says_whether_the_virtual_network_reaches_the_service(options, is_open):
+    output = " ".join(run_plan("--frontend=internal", "--ports=all", *options).split())
+    assert ("SSH and to port all" in output) == is_open
+    assert ("23-79" in output) != is_open
 
 
 @pytest.mark.usefixtures("mariadb_project")
@@ -118,7 +119,6 @@ def read_image_notice(*options):
 @pytest.mark.parametrize(
     ("options", "name"),
     [
-        ([], "Ubuntu 24.04"),
         (["--image=Canonical:ubuntu-26_04-lts:server:latest"], "Ubuntu 26.04"),
         (["--image=Debian:debian-11:11-gen2:latest"], "Debian:debian-11:11-gen2:latest"),
         ([f"--image={CUSTOM_IMAGE}"], "golden"),
@@ -132,6 +132,7 @@ def test_plan_command_names_untested_image_and_a_tested_one(options, name):
 
 
 def test_plan_command_has_no_image_notice_for_debian_12_or_existing_vms():
+    assert read_image_notice() == ""
     assert read_image_notice("--image=Debian:debian-12:12-gen2:latest") == ""
     assert read_image_notice(f"--nodes-info={CHECKOUT_DIR / 'nodes_info.json'}") == ""
 

@@ -15,7 +15,6 @@ import yaml
 from agent.installer.description import DESCRIPTION_NAME, INSTALLER_NAME
 from deploy.cluster.settings import load_settings
 from deploy.cluster.setup_files import FILE_NAME_PATTERN
-from deploy.operations.change.undelivered_settings import KEPT_APPLICATION_WARNING
 from deploy.release.application import build_application_files
 from tests.deploy import test_application
 from tests.deploy.support import fake_cluster
@@ -144,7 +143,7 @@ def test_mistake_is_refused_with_file_line_and_remedy(
 ):
     assert old in MARIADB
     config.write_text(MARIADB.replace(old, new))
-    error = expect_error("plan", "--config", config)
+    error = expect_error("plan", "--config", config, "--cluster-port=80")
     assert_names(error, config, f" {line}: ", remedy)
 
 
@@ -152,7 +151,11 @@ def test_mistake_is_refused_with_file_line_and_remedy(
     ("settings", "check", "needs_port_80"),
     [
         ("", "", False),
-        ('ports = ["udp/53", "2000-2010", "80", "53", "25"]', "listen:53", False),
+        (
+            'ports = ["udp/53", "2000-2010", "80", "53"]\ncluster_port = 80',
+            "listen:53",
+            False,
+        ),
         ('ports = ["udp/53"]', "", False),
         ('ports = ["80", "25"]\ncluster_port = 8001', "listen:80", True),
         ("cluster_port = 8001", "", False),
@@ -247,10 +250,14 @@ def test_publish_refuses_the_installed_option(app):
 
 
 @pytest.mark.slow
-def test_publish_says_that_removing_the_table_removes_nothing(app):
-    (app.folder / "cluster.toml").write_text('[service]\nunits = "shop"')
-    assert KEPT_APPLICATION_WARNING not in app.publish()
+def test_file_without_the_service_is_refused_until_it_says_so(app):
+    config = app.folder / "cluster.toml"
+    config.write_text('[service]\nunits = "shop"')
+    app.publish()
     version = app.application.version
-    (app.folder / "cluster.toml").write_text("pause_seconds = 5")
-    assert KEPT_APPLICATION_WARNING in app.publish()
+    config.write_text("pause_seconds = 6")
+    assert "setup = []" in publish_and_expect_error(app)
     assert app.application.version == version
+    config.write_text("pause_seconds = 6\nsetup = []")
+    assert "uninstall nothing" in app.publish()
+    assert app.application is None

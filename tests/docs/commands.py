@@ -51,9 +51,40 @@ list, repeat the option.
 
 `publish --config` delivers the settings that apply at once or by a rollout, in which one node at a
 time tries the new value. The command warns about any other setting that you have changed, and
-[Change a setting later](azure-operate.md#change-a-setting-later) explains those steps. If you
-delete a line such as `notify`, `patch_window` or `stop_seconds`, the nodes keep the previous value.
-Write the default instead, as in `notify = ""`.
+[Change a setting later](azure-operate.md#change-a-setting-later) explains those steps.
+
+## An omitted setting has its default
+
+If you delete a line, the setting returns to its default, and the command prints that change. To
+roll back, restore the previous file and run the command again. Without any settings file,
+`publish` changes no setting.
+
+A cluster can also have a value that the file never had, for example from an option. The command
+then changes nothing, and prints the lines that keep the cluster as it is:
+
+```text
+Nothing was changed, because cluster.toml omits settings of the existing cluster.
+To keep the cluster as it is, add these lines at the top of cluster.toml.
+To change a setting, write another value.
+
+    pause_seconds = 9   # The default is 5.
+```
+
+That also happens if you delete the line of an Azure setting that only a colleague has applied.
+
+The lab instead keeps the values that you gave as options of `lab up`. Some lines are required:
+
+- A setting that only a new cluster can change must stay in the file, unless it has its default. So
+  must `disk_gib` and `web_site`.
+- On Azure, a public cluster with a service, or with another port than 80, needs `http_from`. The
+  example range that `init` writes is refused for a new cluster.
+- `azure template` cannot read a running cluster, so it needs `image`, `http_from` and
+  `cluster_port`. After the loss of all VMs, `azure up` needs `image`.
+- A cluster with a service needs `[service]` or `setup`. To remove the service from the cluster's
+  releases, write `setup = []` instead. The nodes uninstall nothing, and run the service's units
+  until you disable them.
+
+## All settings
 
 | Setting | Default | A change applies | Purpose |
 |---|---|---|---|"""

@@ -19,9 +19,9 @@ IDENTITY = re.compile(" cluster=[0-9a-f]{16}")
 
 
 def read_comparable_release(folder):
-    """Return a web site's release without the fields that differ in every publication."""
+    """Return a web site's release without the fields that say how it was published."""
     fields = json.loads((folder / CURRENT_RELEASE_PATH).read_text())
-    varying = ("generation", "published", "allowed_signers")
+    varying = ("generation", "published", "allowed_signers", "from_file")
     return {key: value for key, value in fields.items() if key not in varying}
 
 

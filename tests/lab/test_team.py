@@ -188,8 +188,9 @@ def test_removed_operator_and_lost_computer_reveal_no_later_secret(tmp_path):
 
         (alice.folder / "db-password").write_text("right-second")
         assert "secret db-password: changed" in alice.run(*publish)
-        with (bob.folder / "cluster.toml").open("a") as file:
-            file.write(f'notify = "{WEBHOOK_URL}"\n')
+        for operator in (alice, bob, carol):  # They share the file, as in a repository.
+            with (operator.folder / "cluster.toml").open("a") as file:
+                file.write(f'notify = "{WEBHOOK_URL}"\n')
         assert_names(bob.run(*publish), "db-password")
         assert read_passwords(cluster) == {"right-second"}
 

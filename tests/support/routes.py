@@ -120,7 +120,7 @@ class Computer:
     def init(self, **settings):
         """Run `init mariadb`, and enter the operator's own settings."""
         self.type("active-passive init mariadb")
-        self.set(name=CLUSTER, **settings)
+        self.set(**{"name": CLUSTER, "http_from": ["192.0.2.0/25"], **settings})
 
     def set(self, **settings):
         """Change settings in cluster.toml. None removes a setting."""

@@ -19,10 +19,6 @@ LAB_REMEDY = "To apply the setting, run `lab down` and `lab up`."
 OWN_VMS_REMEDY = (
     "The cluster runs on VMs that you created, so apply the setting with your own tools."
 )
-KEPT_APPLICATION_WARNING = (
-    "warning: the settings file has neither [service] nor `setup`, so the nodes keep running the"
-    " service that they have."
-)
 
 
 def describe_undelivered_settings(
@@ -33,8 +29,6 @@ def describe_undelivered_settings(
     Older versions saved few of these settings. One that is unknown counts as changed unless it has
     its default value.
     """
-    if release.application and "setup" not in settings.explicit_names:
-        yield KEPT_APPLICATION_WARNING
     deployed = read_deployed_settings(release, state)
     is_lab = state.path == LAB_STATE_DIR
     is_on_azure = "resource_group" in state.read_endpoints_or_empty()

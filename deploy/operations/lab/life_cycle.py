@@ -13,12 +13,15 @@ from agent.config.settings import Delivery, list_shared_settings
 from agent.util.json_codec import keys_to_attributes
 from deploy import CommandError
 from deploy.cloud_init import find_public_setup_files, render_user_data
+from deploy.cluster.file_record import list_deleted_settings
 from deploy.cluster.nodes_info import build_nodes_info, read_nodes
+from deploy.cluster.omitted_settings import refuse_omitted_settings
 from deploy.cluster.plan import Node, Plan
 from deploy.cluster.ports import format_number_ranges
 from deploy.cluster.service import Service
 from deploy.cluster.service_warnings import review_service
 from deploy.cluster.settings import (
+    SERVICE_CLUSTER_PORT,
     Settings,
     list_settings,
     read_settings_file,
@@ -58,7 +61,6 @@ from deploy.lab.state import (
 from deploy.lab.variants import old_release, qemu, vm_image
 from deploy.lab.variants.customized_host import PROXIED
 from deploy.operations.change.eligibility import describe_imminent_failback
-from deploy.operations.change.undelivered_settings import KEPT_APPLICATION_WARNING
 from deploy.operations.lab.differences import (
     choose_suite,
     describe_lab_differences,
@@ -131,9 +133,10 @@ def resolve_lab_config(config: Path | None = None, **options: Any) -> Lab:
     `CommandError` if a lab is running and the change would require reinstalling its nodes.
     """
     existing = load_running_lab()
-    given = read_settings_file(config) if config else {}
-    given |= {name: value for name, value in options.items() if value not in (None, ())}
-    plan = _resolve_plan(given, existing)
+    release = load_cached_release(LAB_STATE_DIR) if existing else None
+    given, origin = read_given_settings(config, options, is_new_lab=not existing)
+    deleted = list_deleted_settings(release.file_settings if release else (), Settings(**origin))
+    plan = _resolve_plan(given, existing, deleted)
 
     overrides = {name: given[name] for name in VARIANT_OPTIONS if name in given}
     if "image" in given and not existing:
@@ -141,18 +144,17 @@ def resolve_lab_config(config: Path | None = None, **options: Any) -> Lab:
     if "machines" in overrides:
         overrides["machines"] = frozenset(overrides["machines"])
     unsaved = {name: given[name] for name in UNSAVED_SETTINGS if name in given}
-    # Settings that were not given explicitly keep their values from the latest release.
-    settings = replace(plan.settings, explicit_names=frozenset(given), **unsaved)
+    # A setting that the file has never had keeps its value from the latest release.
+    settings = replace(plan.settings, **origin, **unsaved)
     validate_given_settings(settings, unsaved.keys() - {"service"}, config)
     secrets = settings.secrets
     if "setup" in given or "demo" in given or secrets:
         application = replace(settings, setup=given.get("setup", ()))
         overrides["setup"] = load_setup_files(application, with_demo="demo" in given)
-        release = load_cached_release(LAB_STATE_DIR) if existing else None
         for message in review_secrets(application, release, LAB_STATE_DIR / "cluster.key"):
             console.print(message)
-    elif config and existing and existing.setup:
-        console.print(KEPT_APPLICATION_WARNING)
+    elif config and release and release.application:
+        refuse_omitted_settings(settings, {}, has_service=True)
     base = existing or Lab(plan)
     lab = replace(base, plan=plan, checkout=CHECKOUT_DIR, **keys_to_attributes(Lab, overrides))
 
@@ -169,6 +171,19 @@ def resolve_lab_config(config: Path | None = None, **options: Any) -> Lab:
     for message in review_service(settings.service, [cloud_services.get_load_balancer_ip(plan)]):
         console.print(message)
     return replace(lab, plan=replace(plan, settings=settings))
+
+
+def read_given_settings(
+    config: Path | None, options: Mapping[str, Any], *, is_new_lab: bool
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the values of the file and the options, and the `Settings` fields of their origin."""
+    in_file = read_settings_file(config) if config else {}
+    given = in_file | {name: value for name, value in options.items() if value not in (None, ())}
+    file_names = frozenset(name for name, value in in_file.items() if given[name] == value)
+    origin = {"explicit_names": frozenset(given), "file": config, "file_names": file_names}
+    if is_new_lab and (in_file.get("setup") or in_file.get("service")):
+        given.setdefault("cluster_port", SERVICE_CLUSTER_PORT)
+    return given, origin
 
 
 def validate_lab_options(lab: Lab, settings: Settings) -> None:
@@ -200,8 +215,8 @@ def require_programs_for_new_lab(lab: Lab, settings: Settings) -> None:
         require_program("openssl")
 
 
-def _resolve_plan(given: Mapping[str, Any], existing: Lab | None) -> Plan:
-    """Return a cluster plan in which the `given` settings override those of the running lab."""
+def _resolve_plan(given: Mapping[str, Any], existing: Lab | None, deleted: set[str]) -> Plan:
+    """Return the running lab's plan with the `given` settings, and without the `deleted` ones."""
     nodes: tuple[Node, ...]
     if "nodes" in given:
         nodes = ()  # The plan creates the requested number of new nodes.
@@ -212,9 +227,10 @@ def _resolve_plan(given: Mapping[str, Any], existing: Lab | None) -> Plan:
     settings = {}
     if existing:
         settings = get_lab_settings(existing.plan)
-        new_period = given.get("period_seconds")
-        if new_period and new_period != settings["period_seconds"]:
-            del settings["look_seconds"]  # Its default depends on the period.
+        old_period = settings["period_seconds"]
+        settings = {name: value for name, value in settings.items() if name not in deleted}
+        if (settings | dict(given)).get("period_seconds", Settings.period_seconds) != old_period:
+            settings.pop("look_seconds", None)  # Its default depends on the period.
     settings |= {name: given[name] for name in ("nodes", *LAB_SETTINGS) if name in given}
     return build_lab_plan(nodes, **settings)
 

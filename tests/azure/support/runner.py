@@ -125,6 +125,7 @@ class Team:
         ann.set(
             name=CLUSTER,
             ssh_from=[f"{self.azure.url}/my-address"],  # The default is such a URL too.
+            http_from=["192.0.2.0/25"],
             cluster_port=self.status_port,
             ports=[str(self.service_port)],
             secrets=SECRET_FILES,

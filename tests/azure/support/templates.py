@@ -5,13 +5,24 @@ import json
 from tests.azure.support.fake_azure.azure import SUBSCRIPTION
 from tests.azure.support.fake_azure.operator import NAME
 from tests.azure.support.helpers import send_request
+from tests.support.printed_lines import paste_printed_lines
 
 GROUP = f"/subscriptions/{SUBSCRIPTION}/resourceGroups/{NAME}"
 
 
+def run_template(operator):
+    """Run `azure template`, after adding the lines that it needs for a running cluster."""
+    outcome = operator.run("template")
+    if "omits settings" in outcome.output:
+        names = paste_printed_lines(outcome.output, operator.folder / "cluster.toml")
+        assert names <= {"image", "http_from", "cluster_port"}, outcome.output
+        outcome = operator.run("template")
+    return outcome.expect_success()
+
+
 def generate_template(operator):
     """Run `azure template`, check that it omits the cluster key, and return the template."""
-    output = operator.run("template").expect_success()
+    output = run_template(operator)
     assert operator.key not in output
     return json.JSONDecoder().raw_decode(output)[0]
 

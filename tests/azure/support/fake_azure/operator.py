@@ -101,13 +101,21 @@ class Operator:
         return json.loads((self.state / f"{name}.json").read_text())
 
     def write_settings(self, **changed):
-        """Replace cluster.toml with the test defaults plus the given settings."""
+        """Replace cluster.toml with the test defaults plus the given settings.
+
+        A public cluster with a service or other ports admits everybody, unless `http_from` is
+        given. None omits a setting.
+        """
+        if changed.keys() & {"ports", "setup"} and changed.get("frontend") != "internal":
+            changed.setdefault("http_from", "Internet")
         values = {
             "ssh_key": str(self.folder / "id.pub"),
             "ssh_from": f"{self.azure.url}/my-address",
             **changed,
         }
-        lines = [f"{key} = {format_toml(value)}" for key, value in values.items()]
+        lines = [
+            f"{key} = {format_toml(value)}" for key, value in values.items() if value is not None
+        ]
         (self.folder / "cluster.toml").write_text("\n".join(lines) + "\n")
 
     def build_arguments(self, command, *more):
