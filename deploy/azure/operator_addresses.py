@@ -127,7 +127,10 @@ def keep_colleagues_addresses(cluster: AzureCluster, looked_up: Sequence[str]) -
     # A firewall without notes is not updated only to get them.
     admitted = [ip_network(source, strict=False) for rule in rules for source in list_sources(rule)]
     is_admitted = all(any(map(ip_network(address).overlaps, admitted)) for address in looked_up)
-    if has_notes or not is_admitted:
+    # Nor is that of a sole operator, who has only changed the signing key.
+    is_alone = set(signers) == {owner for owner, _ in own}
+    has_same_addresses = {address for _, address in deployed} == set(looked_up)
+    if not is_admitted or (has_notes and not (is_alone and has_same_addresses)):
         cluster.ssh_rule_description = format_notes(own | kept)
     cluster.node_messages += [
         f"The firewall keeps admitting {address}, which may be a colleague's address. To remove"

@@ -108,7 +108,7 @@ def test_failed_lab_up_blames_either_memory_or_the_files(set_free_space, free_mi
     set_free_space(free_mib)
     text = " ".join(describe_rollout_failure(make_failed_view("v2"), "v2"))
     assert (MEMORY_MESSAGE in text) == is_blamed
-    assert ("publish --config" in text) != is_blamed
+    assert ("`publish`" in text) != is_blamed
 
 
 def test_publish_stops_waiting_only_if_the_full_lab_is_its_cluster(set_free_space, tmp_path):
