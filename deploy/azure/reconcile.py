@@ -5,15 +5,16 @@ awaited, so that Azure runs them in parallel.
 """
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from azure.core.exceptions import AzureError, HttpResponseError
 
+from agent.config.release import Release
 from deploy import CommandError
 from deploy.azure.capacity import CAPACITY_PROVIDERS, validate_capacity
 from deploy.azure.client import (
@@ -33,7 +34,6 @@ from deploy.azure.error_text import get_error_code
 from deploy.azure.inventory import (
     AzureCluster,
     build_settings_tags,
-    determine_deferred_settings,
     has_owner_tag,
     inspect_resources,
     is_provisioned,
@@ -68,7 +68,7 @@ from deploy.release.publish import (
     load_cached_release,
     upload_changed_files,
 )
-from deploy.release.signing import compute_key_fingerprint
+from deploy.release.signing import compute_key_fingerprint, is_same_key
 from deploy.release.version_changes import LocalVersion, compare_applications
 
 CONCURRENT_CHANGE_MESSAGE = (
@@ -307,7 +307,25 @@ def plan_resource_change(resource: Resource, actual: Body | None) -> Change:
     if differences:
         return Change(Action.CHANGE, differences)
     # Differences in fields that are never updated are still shown to the operator.
-    return Change(Action.LEAVE, tuple(describe_differences(resource.body, actual)))
+    differences = (
+        *describe_differences(resource.body, actual),
+        *describe_login_key(resource, actual),
+    )
+    return Change(Action.LEAVE, differences)
+
+
+def describe_login_key(resource: Resource, actual: Body) -> Iterator[str]:
+    """Yield a line if a VM was created with another key for logins than the one of `ssh_key`."""
+
+    def list_keys(body: Mapping[str, Any]) -> list[str]:
+        profile = body.get("properties", {}).get("osProfile", {})
+        keys = profile.get("linuxConfiguration", {}).get("ssh", {}).get("publicKeys", [])
+        return [key["keyData"] for key in keys]
+
+    deployed = list_keys(actual)
+    for wanted in list_keys(resource.create_only_body):
+        if wanted and deployed and not any(is_same_key(wanted, key) for key in deployed):
+            yield "ssh_key: the VM has another key, which still logs in"
 
 
 def reconcile_resources(cluster: AzureCluster, kind: str, tracker: StepTracker) -> None:
@@ -581,9 +599,9 @@ def publish_cluster_release(cluster: AzureCluster) -> None:
             cluster.latest_release = fetch_latest_release(
                 site, load_cached_release(state_path), cluster.get_allowed_signers()
             )
-        if cluster.site_error:
-            determine_deferred_settings(cluster)
         draft = cluster.build_next_release()
+        if draft and cluster.site_error:
+            validate_timing_is_kept(cluster, draft.release)
         # A draft is expected here, because earlier steps have assigned all addresses.
         if draft:
             files = draft.encrypt_files(cluster.state_dir.key_file)
@@ -594,3 +612,14 @@ def publish_cluster_release(cluster: AzureCluster) -> None:
                 change, key=cluster.signing_key, now=time.time(), report=cluster.report_upload
             )
             cluster.latest_release = publication.after
+            cluster.publication = publication
+
+
+def validate_timing_is_kept(cluster: AzureCluster, release: Release) -> None:
+    """Raise `CommandError` for a new timing, because the plan could not check that it is safe."""
+    latest = cluster.latest_release
+    if latest and latest.release.settings.base_timing != release.settings.base_timing:
+        raise CommandError(
+            "Nothing was published, because the plan was made without the cluster's timing"
+            " settings. The release can be read now, so run `$ azure up` again."
+        )

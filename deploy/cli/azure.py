@@ -8,10 +8,13 @@ import click
 
 from deploy import CommandError
 from deploy.azure.az_cli import get_default_subscription
-from deploy.cli.options import PATH_TYPE, CommandT, all_setting_options
+from deploy.cli.options import PATH_TYPE, CommandT, all_setting_options, no_wait_option
 from deploy.cluster.settings import Settings, load_settings
 from deploy.display.console import create_plain_console
 from deploy.operations.azure.lazy_import import import_azure_operations
+from deploy.operations.change.apply_release import EXIT_NOT_APPLIED, ClusterSession
+from deploy.operations.change.verdict import wait_after_deployment
+from deploy.release.publish import Publication
 from deploy.state_dir import get_state_dir
 
 EXIT_CHANGES_PENDING = 3
@@ -69,15 +72,28 @@ def azure_command() -> None:
     "--adopt", is_flag=True, help="Use an existing, empty resource group for the cluster."
 )
 @new_disk_option
+@no_wait_option
 @click.option("--yes", is_flag=True, help="Apply the changes without asking for confirmation.")
 def up_command(
-    config: Path | None, *, adopt: bool, new_disk: bool, yes: bool, **options: Any
+    config: Path | None, *, adopt: bool, new_disk: bool, no_wait: bool, yes: bool, **options: Any
 ) -> None:
-    """Create the cluster on Azure, or apply changed settings."""
+    """Create the cluster on Azure, or apply changed settings.
+
+    Unless it creates a VM or attaches a disk, `azure up` waits for the nodes as `publish` does, and
+    has the same exit codes.
+    """
     target, settings = resolve_cluster_target(config, options)
-    operations = import_azure_operations()
-    operations.deploy_cluster(
-        target, settings, create_plain_console(), adopt=adopt, new_disk=new_disk, yes=yes
+
+    def wait(publication: Publication, has_changed_resources: bool) -> None:
+        session = ClusterSession("", as_json=False, state_dir=get_state_dir(settings.name).path)
+        if not no_wait and not wait_after_deployment(
+            session, publication, has_changed_resources=has_changed_resources
+        ):
+            click.get_current_context().exit(EXIT_NOT_APPLIED)
+
+    console = create_plain_console()
+    import_azure_operations().deploy_cluster(
+        target, settings, console, adopt=adopt, new_disk=new_disk, yes=yes, wait=wait
     )
 
 

@@ -98,9 +98,8 @@ def user_data_command(
     if release:
         with cluster.explain_recorded_nodes():
             require_node(release, node)
-    if not nodes_info:
-        for warning in cluster.describe_ignored_nodes_file(nodes):
-            click.echo(warning, err=True)
+    if not nodes_info and (problem := cluster.describe_ignored_nodes_file(nodes)):
+        click.echo(f"warning: the node list was not applied. {problem}", err=True)
     bootstrap_url = bootstrap_url or cluster.find_bootstrap_url(nodes)
     signing_key = None
     if not release:

@@ -111,3 +111,11 @@ key_option = click.option(
     " can verify who made it. Default: the signing_key setting in cluster.toml, or else your"
     " default key in ~/.ssh. A lab has its own key.",
 )
+
+
+no_wait_option = click.option(
+    "--no-wait",
+    is_flag=True,
+    help="Exit as soon as the release is published. Exit code 0 then does not mean that the release"
+    " is in effect.",
+)

@@ -11,7 +11,7 @@ from deploy.cli.cluster_selection import (
     resolve_cluster_for_directory,
     select_cluster_for_publish,
 )
-from deploy.cli.options import PATH_TYPE, key_option
+from deploy.cli.options import PATH_TYPE, key_option, no_wait_option
 from deploy.cluster.settings import SETTINGS_FILE, find_settings_file
 from deploy.operations.change.apply_release import (
     ClusterSession,
@@ -79,11 +79,10 @@ from deploy.release.publish import DirectorySite
 @click.option(
     "--strict",
     is_flag=True,
-    help="For pipelines: succeed only after seeing that the version has passed its trial and that"
-    " clients are served. Publish nothing if no node answers, if a stop, maintenance or a"
-    " switchover holds rollouts back, if all standbys are drained, or if the nodes' agent would"
-    " change.",
+    help="For pipelines: publish nothing if no node answers, if a stop, maintenance or a switchover"
+    " holds rollouts back, if all standbys are drained, or if the nodes' agent would change.",
 )
+@no_wait_option
 @key_option
 @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 def publish_command(
@@ -96,27 +95,27 @@ def publish_command(
     downgrade: bool,
     installed: bool,
     strict: bool,
+    no_wait: bool,
     key: str,
     as_json: bool,
 ) -> None:
     """Roll out a new agent, new settings or a service version.
 
     `publish` creates a signed release that contains the cluster agent from your checkout of this
-    project, and waits until the nodes have received the release. The nodes then install that agent
-    one at a time, and `status` shows their progress. To go back to an older agent, run `publish
+    project. The nodes install that agent one at a time. To go back to an older agent, run `publish
     --downgrade` from the older checkout.
 
     The release also has the settings in cluster.toml, and the version of your service that the file
-    describes. The nodes install the new version one at a time, and `publish` waits
-    until all of them have finished. If you press Ctrl-C, the rollout continues on the nodes.
+    describes. The nodes install the new version one at a time. If you press Ctrl-C, the rollout
+    continues on the nodes.
 
     Publishing does not undo earlier commands such as `order` or `drain`. After you have replaced a
     node's VM, publish its new addresses with --nodes-info.
 
-    `publish` exits with code 0 if every reachable node has applied the release. It exits with 1 if
-    a node did not apply the release in time, or if the new version failed or was replaced by a
-    later one. It exits with 2 on any other error. If this computer reaches no node, the exit code
-    is 0 even if the version fails, so use --strict wherever nobody reads the output.
+    `publish` waits until the agent and the version have passed their trials, and clients are
+    served. It then exits with code 0. Nodes that are down or drained are named, and not waited for.
+    The exit code is 1 if the release is published, but has failed or was not seen to take effect.
+    It is 2 on any other error, such as a file with a change that only `azure up` can apply.
     """
     file = find_settings_file(config)
     if installed and (directory or not file):
@@ -144,6 +143,7 @@ def publish_command(
         is_config_named=bool(config),
         may_downgrade=downgrade,
         is_dry_run=dry_run,
+        should_wait=not no_wait,
     )
     if directory:
         state_dir = resolve_cluster_for_directory(cluster, file) if cluster else None

@@ -25,7 +25,7 @@ for words in json.loads(sys.argv[1]):
 
 def test_azure_commands_work_on_windows(operator):
     up, down = (operator.build_arguments(command, "--yes") for command in ("up", "down"))
-    commands = json.dumps([up, ["publish", "--cluster", str(operator.state)], down])
+    commands = json.dumps([up, ["publish", "--no-wait", "--cluster", str(operator.state)], down])
     operator.environment |= WINDOWS | {"PACKAGES": SDK}
     operator.run_python("-c", RUN_COMMANDS_SCRIPT, commands).expect_success()
     assert operator.azure.groups == {}

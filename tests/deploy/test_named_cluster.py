@@ -13,11 +13,11 @@ import pytest
 from deploy import CommandError
 from deploy.lab import BOOTSTRAP_URL
 from deploy.operations.change.apply_release import ClusterSession, publish_change
-from deploy.release.edit import deserialize_release, drain_node, rotate_cluster_key
+from deploy.release.edit import deserialize_release, drain_node, rotate_cluster_key, set_node_order
 from deploy.release.publish import load_cached_release
 from deploy.release.signing import read_public_key
 from deploy.state_dir import get_state_dir
-from deploy.util.checkout import CHECKOUT_DIR
+from deploy.util.checkout import CHECKOUT_DIR, DEFAULT_NODES_FILE
 from tests.support.messages import assert_names
 from tests.support.routes import make_nodes, parse_first_boot_files
 from tests.support.ssh_keys import make_ssh_key
@@ -84,27 +84,30 @@ def test_url_of_lab_is_refused_beside_own_nodes(expect_error, boot):
     assert BOOTSTRAP_URL in boot(f"--bootstrap-url {BOOTSTRAP_URL}")["loader.conf"]
 
 
-def test_sample_nodes_cause_warning_beside_settings_file(run):
+def test_sample_nodes_are_published_beside_settings_file_only_on_request(run, expect_error):
     Path("cluster.toml").write_text(NAME_LINE)
     Path("nodes_info.json").unlink()
-    assert_names(run("publish --to www"), "warning", "nodes_info.json")
+    option = f"--nodes-info {DEFAULT_NODES_FILE}"
+    assert_names(expect_error("publish", "--to", "www"), "nodes_info.json", option)
+    assert not Path("www/bootstrap/release.json").exists()
+    run(f"publish --to www {option}")
 
 
-def test_first_release_has_nodes_and_signing_key_of_user_data(run, boot, tmp_path):
+def test_first_release_has_nodes_and_signing_key_of_user_data(run, expect_error, boot, tmp_path):
     key = make_ssh_key(tmp_path / "other", "other")
     Path("moved.json").write_text(json.dumps(MOVED))
     boot(f"--nodes-info moved.json --key {key}")
-    assert_names(run("publish --to www"), "warning", "--nodes-info nodes_info.json")
+    assert_names(expect_error("publish", "--to", "www"), "--nodes-info nodes_info.json", "away")
+    Path("nodes_info.json").rename("outdated.json")
+    run("publish --to www")
     assert read_release().nodes == MOVED
     assert read_public_key(key) in read_release().allowed_signers
 
 
-def test_unnamed_nodes_file_never_replaces_published_addresses(run, boot):
+def test_unnamed_nodes_file_never_replaces_published_addresses(run, expect_error, boot):
     run("publish --to www")
     Path("nodes_info.json").write_text(json.dumps(MOVED))
-    output = run("publish --to www")
-    assert_names(output, "--nodes-info nodes_info.json")
-    assert UP_TO_DATE not in output
+    assert_names(expect_error("publish", "--to", "www"), "--nodes-info nodes_info.json")
     assert read_release().nodes == json.loads(boot()["nodes_info.json"]) == NODES
     run("publish --to www --nodes-info nodes_info.json")
     assert read_release().nodes == json.loads(boot()["nodes_info.json"]) == MOVED
@@ -146,22 +149,34 @@ def test_secrets_before_user_data_name_the_missing_step(expect_error):
     assert_names(expect_error("publish", "--to", "www"), "`user-data`")
 
 
-@pytest.mark.parametrize(
-    ("edit", "options"),
-    [
-        ('setup = "setup.sh"', ""),  # The release has no service yet.
-        ('setup = "setup.sh"', "--config cluster.toml"),  # There is no cluster key.
-        ('ports = ["5432"]', "--config cluster.toml"),
-    ],
-)
-def test_unapplied_file_causes_warning_and_is_not_up_to_date(run, edit, options):
+def test_service_is_never_left_out_for_lack_of_a_key(run, expect_error, boot):
     run("publish --to www")
-    Path("cluster.toml").write_text(SETTINGS + edit)
-    output = run(f"publish --to www {options}")
+    Path("cluster.toml").write_text(f'{SETTINGS}pause_seconds = 9\nsetup = "setup.sh"')
+    assert_names(expect_error("publish", "--to", "www"), "`user-data`")
     assert read_release().generation == 1
-    assert "warning" in output
-    assert UP_TO_DATE not in output
+    boot()
+    run("publish --to www")
+    assert read_release().application
+
+
+def test_azure_setting_is_left_to_the_owner_of_the_vms(run):
+    run(JOIN)
+    Path("cluster.toml").write_text(f'{SETTINGS}ports = ["5432"]')
+    output = run("publish --no-wait")
+    assert_names(output, "warning", "ports = 5432", "own tools")
     assert "azure up" not in output
+
+
+def test_new_addresses_keep_the_order_of_preference(run):
+    run(JOIN)
+    state = get_state_dir("ledger")
+    order = ("db-c", "db-a", "db-b")
+    change(state, lambda release: set_node_order(release, order))
+    Path("nodes_info.json").write_text(json.dumps(MOVED))
+    for command in ("publish --no-wait --nodes-info nodes_info.json", JOIN):
+        assert_names(run(command), "order db-a db-b db-c")
+        assert read_release(state.site_dir).nodes == MOVED
+        assert tuple(read_release(state.site_dir).nodes) == order
 
 
 def test_real_cluster_named_lab_is_found_by_its_name(run, boot):
@@ -380,7 +395,7 @@ def test_signing_key_of_config_file_is_used_unless_cluster_trusts_another(
 def test_names_left_by_trial_are_refused_with_remedy(run, expect_error, command):
     Path("cluster.toml").write_text(NAME_LINE)
     Path("nodes_info.json").rename("later.json")
-    run("publish --to out")
+    run(f"publish --to out --nodes-info {DEFAULT_NODES_FILE}")
     Path("cluster.toml").write_text(SETTINGS)
     Path("later.json").rename("nodes_info.json")
     state = get_state_dir("ledger").path
@@ -451,8 +466,7 @@ def test_key_that_cannot_decrypt_the_release_needs_cluster_option(run, expect_er
     before = read_release(joined.site_dir).application
     joined.key_file.write_text("5a" * 32)
     option = f"--cluster {joined.path}"
-    assert_names(run(f"publish --to {joined.site_dir}"), "warning", option, "recover")
-    for command in ("publish --config cluster.toml", JOIN):
+    for command in (f"publish --to {joined.site_dir}", "publish --config cluster.toml", JOIN):
         assert_names(expect_error(*command.split()), option, "recover")
     assert read_release(joined.site_dir).application == before
     assert "warning" in run(f"publish --to {joined.site_dir} {option}")

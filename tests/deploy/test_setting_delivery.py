@@ -2,7 +2,6 @@
 
 import json
 import re
-from dataclasses import replace
 
 import pytest
 
@@ -12,10 +11,16 @@ from agent.config.settings import SHARED_SETTING_FIELDS, Delivery, list_shared_s
 from agent.runtime.effective_settings import load_effective_settings
 from agent.update.install import find_outdated_files
 from agent.util.paths import Paths
+from deploy import CommandError
 from deploy.cloud_init import render_loader_conf
-from deploy.cluster.settings import SETTING_FIELDS, UNPUBLISHED_DELIVERIES, Settings, list_settings
-from deploy.display.production import PERMANENT_SETTINGS
-from deploy.operations.change.undelivered_settings import describe_undelivered_settings
+from deploy.cluster.settings import (
+    SETTING_FIELDS,
+    SETTINGS_FILE,
+    UNPUBLISHED_DELIVERIES,
+    Settings,
+    list_settings,
+)
+from deploy.operations.change.undelivered_settings import review_undelivered_settings
 from deploy.release.edit import build_next_release, describe_release_changes, serialize_release
 from deploy.state_dir import StateDir
 from deploy.util.checkout import CHECKOUT_DIR
@@ -23,7 +28,6 @@ from tests.deploy.support import fake_cluster
 from tests.deploy.support.releases import FIRST_RELEASE
 from tests.deploy.test_settings import make_non_default_line
 from tests.docs.support.settings_file import load_settings_text
-from tests.support.messages import assert_names
 
 cluster = fake_cluster.cluster
 PUBLISHED = (Delivery.AT_ONCE, Delivery.ROLLOUT)
@@ -80,40 +84,51 @@ def test_health_script_uses_declared_defaults():
     assert defaults.keys() <= {*list_shared_settings(Delivery.ROLLOUT)}
 
 
-@pytest.mark.parametrize("is_saved", [True, False])
-@pytest.mark.parametrize("name", list_settings(*UNPUBLISHED_DELIVERIES))
-def test_setting_that_no_release_carries_is_named_until_deployed(name, is_saved, tmp_path):
+def review(settings, state):
+    return review_undelivered_settings(settings, SHOP_RELEASE, state, SETTINGS_FILE)
+
+
+@pytest.mark.parametrize("name", sorted({*list_settings(*UNPUBLISHED_DELIVERIES)} - {"nodes"}))
+def test_azure_setting_on_own_vms_is_a_notice_until_deployed(name, tmp_path):
     state = StateDir(tmp_path / "state")
-    if is_saved:
-        state.write_settings(Settings())
-    unchanged = Settings(explicit_names=frozenset(SETTING_FIELDS))
-    assert list(describe_undelivered_settings(unchanged, SHOP_RELEASE, state)) == []
     changed = load_settings_text(tmp_path, make_non_default_line(name))
-    (warning,) = describe_undelivered_settings(changed, SHOP_RELEASE, state)
-    assert f" {name} = " in warning
+    assert review(changed, state) == []  # No difference is known.
+    state.write_settings(Settings())
+    assert review(Settings(explicit_names=frozenset(SETTING_FIELDS)), state) == []
+    (notice,) = review(changed, state)
+    assert f" {name} = " in notice
+    assert "azure up" not in notice
     state.write_settings(changed)
-    changed = replace(changed, nodes=len(SHOP_RELEASE.nodes))
-    assert list(describe_undelivered_settings(changed, SHOP_RELEASE, state)) == []
+    assert review(changed, state) == []
 
 
-@pytest.mark.parametrize("name", sorted({*PERMANENT_SETTINGS} - {"name"}))
-def test_publish_does_not_recommend_azure_up_for_setting_that_it_refuses(name, tmp_path):
-    """`name` is left out, because it selects the cluster."""
-    changed = load_settings_text(tmp_path, make_non_default_line(name))
-    (warning,) = describe_undelivered_settings(changed, SHOP_RELEASE, StateDir(tmp_path / "state"))
-    assert "azure up" not in warning
+@pytest.mark.parametrize("name", list_settings(Delivery.CREATION))
+def test_fixed_setting_on_azure_is_refused_with_the_line_to_restore(name, tmp_path):
+    state = StateDir(tmp_path / "state")
+    state.write_settings(Settings())
+    state.write_cluster_files({}, {"resource_group": "shop"})
+    with pytest.raises(CommandError) as refusal:
+        review(load_settings_text(tmp_path, make_non_default_line(name)), state)
+    assert "azure up" not in str(refusal.value)
+    restored = load_settings_text(tmp_path, str(refusal.value).splitlines()[-1])
+    assert name in restored.explicit_names
+    assert review(restored, state) == []
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_lab", [True, False])
-def test_publish_applies_one_setting_and_names_the_other(cluster, tmp_path, monkeypatch, is_lab):
+def test_publish_applies_no_setting_beside_a_fixed_one(cluster, tmp_path, monkeypatch, is_lab):
     """The cluster is named `lab` in both cases."""
     if is_lab:
         monkeypatch.setattr(
             "deploy.operations.change.undelivered_settings.LAB_STATE_DIR", cluster.state
         )
+    release = cluster.read_release()
     (tmp_path / "cluster.toml").write_text("nodes = 5\nscheduled_events = false\n")
-    output = cluster.run_checked("publish", "--config", "cluster.toml")
-    assert_names(output, "nodes = 5")
-    assert ("`lab down`" in output) == is_lab
+    refusal = str(cluster.run("publish", "--config", "cluster.toml").exception)
+    assert cluster.read_release() == release
+    assert ("lab down`" in refusal) == is_lab
+    line = refusal.splitlines()[-1]
+    (tmp_path / "cluster.toml").write_text(f"{line}\nscheduled_events = false\n")
+    cluster.run_checked("publish", "--config", "cluster.toml")
     assert cluster.read_release().settings.by_name["scheduled_events"] is False

@@ -123,12 +123,12 @@ def test_unchanged_files_that_all_nodes_have_change_nothing(cluster, config):
 
 
 @pytest.mark.slow
-def test_only_a_new_version_fails_a_publish_that_reaches_no_node(cluster, config):
+def test_correction_that_reaches_no_node_never_counts_as_tried(cluster, config):
     for site in cluster.sites.nodes.values():
         site.pages.clear()
     cluster.sites.balancer.pages.clear()
     cluster.run_checked("publish", "--config", config, code=1)
-    cluster.run_checked("publish", "--config", config)
+    cluster.run_checked("publish", "--config", config, code=1)
 
 
 # ---- The choice of a node

@@ -14,7 +14,7 @@ from agent.config.release import PreferredNode
 from agent.config.service_stop import ServiceStop
 from agent.util.reason import Reason
 from deploy import CommandError
-from deploy.operations.change import rollout_progress
+from deploy.operations.change import failing_standbys, rollout_progress, verdict
 from deploy.operations.change.apply_release import ClusterSession, publish_change
 from deploy.operations.publish import strict
 from deploy.release import edit
@@ -78,7 +78,7 @@ class Project:
 @pytest.fixture
 def project(cluster, monkeypatch):
     monkeypatch.setattr(strict, "FIREWALL_WAIT_SECONDS", 1)
-    monkeypatch.setattr(strict, "TOLERATED_UNREACHABLE_POLLS", 2)
+    monkeypatch.setattr(verdict, "TOLERATED_UNREACHABLE_POLLS", 2)
     monkeypatch.setattr(rollout_progress, "ROLLOUT_TIMEOUT_SECONDS", 0)
     monkeypatch.setattr("deploy.status.judging.cluster_view.MIN_SETTLING_SECONDS", 1)
     return Project(cluster)
@@ -88,7 +88,7 @@ def project(cluster, monkeypatch):
 def service_port(project, monkeypatch):
     """Return a function that makes the service's port "open", "refusing" or "silent"."""
     monkeypatch.setattr(rollout_progress, "MAX_OUTAGE_SECONDS", 0)
-    monkeypatch.setattr(strict, "FETCH_TIMEOUT_SECONDS", 0.2)
+    monkeypatch.setattr(verdict, "FETCH_TIMEOUT_SECONDS", 0.2)
     monkeypatch.setattr(
         "deploy.status.judging.cluster_view.PortProbe.__init__.__defaults__", (0.2,)
     )
@@ -135,7 +135,7 @@ def test_strict_waits_for_firewall_and_trial_and_outlasts_a_lost_poll(project, m
 @pytest.mark.parametrize(
     "state", [pytest.param("off", marks=pytest.mark.long), "agent dead", "cut off", "drained"]
 )
-def test_strict_succeeds_although_one_node_gets_no_release(project, state):
+def test_publish_succeeds_although_one_node_gets_no_release(project, state):
     if state == "drained":
         project.change_release(lambda release: edit.drain_node(release, "node3"))
     project.is_hidden = lambda name: state == "off" and name == "node3"
@@ -145,37 +145,37 @@ def test_strict_succeeds_although_one_node_gets_no_release(project, state):
         "node3": {"application": "", "age_seconds": 900 if state == "agent dead" else 3},
     }
     project.overrides = lambda name: reports.get(name, {})
-    assert "node3" in project.publish("--strict")
+    assert "node3" in project.publish()
 
 
-def test_strict_fails_for_a_failed_version(project):
+def test_publish_fails_for_a_failed_version(project):
     def report_failure(_name):
         reason = {"code": "application_failed", "version": project.version}
         return project.report_waiting() | {"codes": {"application_due": reason}}
 
     project.overrides = lambda name: report_failure(name) if project.version else {}
-    assert "rollout has stopped" in project.publish("--strict", code=1).splitlines()[-1]
+    assert "rollout has stopped" in project.publish(code=1).splitlines()[-1]
 
 
-def test_strict_fails_after_losing_sight_and_says_that_the_release_stays(project):
+def test_publish_fails_after_losing_sight_and_says_that_the_release_stays(project):
     project.is_hidden = lambda _name: bool(project.version)
-    last_line = project.publish("--strict", code=1).splitlines()[-1]
+    last_line = project.publish(code=1).splitlines()[-1]
     assert_names(last_line, "Release 2 stays published", "status")
 
 
-def test_strict_fails_if_the_port_refuses_clients(project, service_port):
+def test_publish_fails_if_the_port_refuses_clients(project, service_port):
     service_port("refusing")
-    assert "NOT served" in project.publish("--strict", code=1)
+    assert "NOT served" in project.publish(code=1)
 
 
-def test_strict_says_that_it_could_not_test_a_silent_port(project, service_port):
+def test_publish_says_that_it_could_not_test_a_silent_port(project, service_port):
     service_port("silent")
-    assert_names(project.publish("--strict").splitlines()[-1], "not tested", "http_from")
+    assert_names(project.publish().splitlines()[-1], "not tested", "http_from")
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("before", "after"), [("open", "silent"), ("silent", "refusing")])
-def test_strict_fails_if_a_port_that_this_computer_can_see_does_not_serve(
+def test_publish_fails_if_a_port_that_this_computer_can_see_does_not_serve(
     project, service_port, before, after
 ):
     service_port(before)
@@ -187,27 +187,32 @@ def test_strict_fails_if_a_port_that_this_computer_can_see_does_not_serve(
         return {}
 
     project.overrides = change_port_after_upload
-    assert "NOT served" in project.publish("--strict", code=1)
+    assert "NOT served" in project.publish(code=1)
 
 
 @pytest.mark.long
-def test_strict_fails_for_a_silent_port_that_is_open_to_the_internet(project, service_port):
+def test_publish_fails_for_a_silent_port_that_is_open_to_the_internet(project, service_port):
     project.cluster.sites.set_endpoints(resource_group="lab")
     (project.cluster.state / "settings.json").write_text('{"http_from": ["Internet"]}')
     service_port("silent")
-    assert "NOT served" in project.publish("--strict", code=1)
+    assert "NOT served" in project.publish(code=1)
 
 
-def test_strict_says_that_it_never_tests_the_port_of_mariadb(project):
+def test_publish_says_that_it_never_tests_the_port_of_mariadb(project):
     project.cluster.sites.set_endpoints(load_balancer="tcp://127.0.0.1:3306")
-    assert "not tested" in project.publish("--strict").splitlines()[-1]
+    assert "not tested" in project.publish().splitlines()[-1]
 
 
 def test_strict_accepts_an_unchanged_version_that_serves_even_during_maintenance(project):
     project.publish()
     project.change_release(lambda release: release._replace(maintenance_until=IN_AN_HOUR))
-    project.overrides = lambda name: project.report_waiting() if name == "node3" else {}
+    successors = ["node2"]
+    project.overrides = lambda name: (
+        project.report_waiting() if name == "node3" else {"successors": successors}
+    )
     assert "Waiting" not in project.publish("--strict")
+    successors.clear()
+    project.assert_refused("active-passive maintenance off")
     project.overrides = project.report_waiting
     project.assert_refused("active-passive maintenance off")
 
@@ -278,8 +283,8 @@ def test_release_does_not_serve_until_the_active_node_has_applied_it(project):
     project.publish()
     release = project.cluster.read_release()
     view = fetch_cluster_view(load_cluster_endpoints(project.cluster.state))
-    assert strict.is_release_serving(view, release)
-    assert not strict.is_release_serving(view, release._replace(generation=release.generation + 1))
+    assert verdict.is_release_serving(view, release)
+    assert not verdict.is_release_serving(view, release._replace(generation=release.generation + 1))
 
 
 def test_strict_refuses_if_no_node_answers(project):
@@ -293,7 +298,6 @@ def test_strict_refuses_to_change_the_agent(project, monkeypatch):
 
 
 def test_strict_refuses_to_leave_the_version_out(project):
-    project.assert_refused("publish --config cluster.toml", options=())
     (project.cluster.state / "cluster.key").unlink()
     project.assert_refused("cluster.key")
 
@@ -303,19 +307,49 @@ def test_strict_refuses_options_that_leave_no_trial_to_see(project, options):
     project.assert_refused(options[0], options=(*CONFIG, *options))
 
 
-def test_publish_that_reaches_no_node_succeeds_and_ends_by_naming_strict(project):
+def test_publish_that_reaches_no_node_fails_and_says_that_the_release_stays(project):
     project.is_hidden = lambda _name: True
-    assert_names(project.publish().splitlines()[-1], project.version, "--strict")
+    assert_names(project.publish(code=1).splitlines()[-1], "Release 2 stays published", "--no-wait")
 
 
-@pytest.mark.long
-def test_publish_that_never_reaches_the_port_succeeds_and_names_strict(project, service_port):
-    service_port("refusing")
-    assert_names(project.publish().splitlines()[-1], project.version, "--strict")
+def test_no_wait_publishes_without_waiting_for_any_node(project):
+    project.is_hidden = lambda _name: True
+    result = project.cluster.run("publish", "--no-wait", "--json", *CONFIG)
+    assert result.exit_code == 0, result.output
+    assert json.loads(result.stdout).items() >= {"generation": 2, "done": False}.items()
+    assert project.version
 
 
-def test_publish_that_has_seen_the_version_serve_does_not_name_strict(project):
-    assert "--strict" not in project.publish()
+def test_agent_that_maintenance_holds_back_ends_the_wait_with_the_remedy(project):
+    project.change_release(lambda release: release._replace(maintenance_until=IN_AN_HOUR))
+    project.cluster.release_overrides["node3"] = {"runs": "0123456789ab"}
+    assert_names(project.publish(code=1).splitlines()[-1], "node3", "maintenance off")
+
+
+@pytest.mark.parametrize("options", [[], ["--strict"]])
+@pytest.mark.parametrize(("failing", "code"), [(["node3"], 0), (["node2", "node3"], 1)])
+def test_every_run_fails_while_failing_setups_leave_no_standby(
+    project, monkeypatch, options, failing, code
+):
+    monkeypatch.setattr(failing_standbys, "ROLLOUT_RETRY_SECONDS", 1)
+
+    def report(name):
+        version = project.version
+        if name not in failing or not version:
+            return {"successors": sorted({"node2", "node3"} - set(failing))}
+        return {
+            "application": "",
+            "application_due": Reason("application_waits", "it was skipped", version=version),
+            "setup": Reason("setup_failed", "exit code 1"),
+            "passed_over": True,
+            "failed_setup": {"version": version, "retry_running": False},
+        }
+
+    project.overrides = report
+    for _ in range(2):
+        output = project.publish(*options, code=code)
+        assert "node3 cannot take over" in output
+        assert ("No failover" in output) == bool(code)
 
 
 @pytest.mark.parametrize(

@@ -50,7 +50,7 @@ also accept each setting as an option, for example `--disk-gib 64`, which overri
 list, repeat the option.
 
 `publish --config` delivers the settings that apply at once or by a rollout, in which one node at a
-time tries the new value. The command warns about any other setting that you have changed, and
+time tries the new value. It refuses a change that only `azure up` can apply, and
 [Change a setting later](azure-operate.md#change-a-setting-later) explains those steps.
 
 ## An omitted setting has its default

@@ -46,7 +46,7 @@ class Operator:
     def publish(self, *options, code=0):
         return self.run("publish", CLUSTER, self.config_option, *options, code=code)
 
-    def publish_with_all_commands(self, code):
+    def publish_with_all_commands(self, lab_up_code):
         """Return when `--strict` has succeeded, and the output of it, `publish` and `lab up`."""
         with ThreadPoolExecutor() as pool:
             strict = pool.submit(self.publish, "--strict")
@@ -55,8 +55,8 @@ class Operator:
                 lambda: self.lab.fetch_status("node2").get("application_due"),
                 SLOW_SECONDS,
             )
-            plain = pool.submit(self.publish, code=code)
-            lab_up = pool.submit(self.run, "lab", "up", self.config_option, code=code)
+            plain = pool.submit(self.publish)
+            lab_up = pool.submit(self.run, "lab", "up", self.config_option, code=lab_up_code)
             strict.result()
             return time.time(), [command.result() for command in (strict, plain, lab_up)]
 
@@ -82,7 +82,7 @@ def test_commands_return_if_last_standby_fails_and_succeed_if_it_recovers(tmp_pa
 
         lab.shell("node3", "touch", "/etc/fail-once")
         operator.write_version(2)
-        operator.publish_with_all_commands(code=0)
+        operator.publish_with_all_commands(lab_up_code=0)
         assert len(operator.take_failure_times()) == 1
         assert operator.count_versions() == 1
 
@@ -93,7 +93,7 @@ def test_commands_return_if_last_standby_fails_and_succeed_if_it_recovers(tmp_pa
 
         lab.shell("node3", "touch", "/etc/fail-always")
         operator.write_version(4)
-        ended_at, outputs = operator.publish_with_all_commands(code=1)
+        ended_at, outputs = operator.publish_with_all_commands(lab_up_code=1)
         waited_seconds = ended_at - operator.take_failure_times()[0]
         print(f"--strict has returned {waited_seconds:.0f} s after the first failure.")
         assert 60 <= waited_seconds <= 90

@@ -147,7 +147,8 @@ def change_agent(journey, checkout, *, with_service=False):
     """Publish the agent of a checkout, and wait until it has passed its trial on all nodes."""
     old_builds = journey.list_status_values("generation")
     if with_service:
-        publish_from(checkout, f"--config={journey.lab.config}", timeout_seconds=ROLLOUT_SECONDS)
+        seconds = 2 * ROLLOUT_SECONDS  # The agent and the version each have a rollout.
+        publish_from(checkout, f"--config={journey.lab.config}", timeout_seconds=seconds)
     else:
         publish_from(checkout)
 

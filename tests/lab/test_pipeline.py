@@ -9,6 +9,7 @@ from deploy.lab import LAB_CLUSTER_NAME, LAB_STATE_DIR
 from deploy.lab.cloud_services import LAB_SITE_DIR
 from deploy.release.publish import CURRENT_RELEASE_PATH
 from deploy.release.signing import GENERATED_KEY_NAME
+from deploy.util.checkout import DEFAULT_NODES_FILE
 from tests.lab.support.cluster import run_cli
 from tests.lab.support.defaults import PATCH_WINDOW
 from tests.lab.support.marks import fast_lab
@@ -47,5 +48,6 @@ def test_documented_pipeline_commands_reproduce_config_of_running_cluster(
     ]
     lines.append(f'patch_window = "{PATCH_WINDOW}"')
     config.write_text("\n".join(lines))
-    run_cli("publish", f"--to={tmp_path / 'site'}", f"--config={config}", signed)
+    nodes = f"--nodes-info={DEFAULT_NODES_FILE}"
+    run_cli("publish", f"--to={tmp_path / 'site'}", f"--config={config}", nodes, signed)
     assert read_comparable_release(tmp_path / "site") == read_comparable_release(LAB_SITE_DIR)

@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Callable
-from dataclasses import replace
 
 from agent.config.release import Release
 from agent.rules.application_rollout import ROLLOUT_ABSENCE_TIMEOUT_SECONDS
@@ -15,7 +14,6 @@ from deploy.operations.change.apply_release import (
 )
 from deploy.operations.change.eligibility import describe_imminent_failback
 from deploy.operations.change.failing_standbys import FailingStandbys, describe_failing_standbys
-from deploy.release.service_stop import get_service_stop
 from deploy.status.explaining.hints import find_remedy, format_hint
 from deploy.status.explaining.lab_memory import (
     describe_memory_shortage,
@@ -29,7 +27,6 @@ from deploy.status.judging.version_state import (
     has_version_failed,
     is_version_replaced,
     judge_version,
-    list_nodes_in_state,
 )
 from deploy.status.reading.node_view import NodeView
 
@@ -40,10 +37,6 @@ PLANNED_MOVE_SECONDS = 30.0
 """A rollout moves the service on purpose, so a shorter outage than this needs no explanation."""
 FAILBACK_WAIT_SECONDS = 30.0
 """A failback that has not begun by then is held up, for example by a job."""
-STOP_NOTICE = (
-    "`stop` is in effect, so no version is rolled out now. When the data is ready, run"
-    " `active-passive start`."
-)
 UNSEEN_OUTAGE_WARNING = (
     "the trial cannot see that clients do not reach the service, so the cluster will not go back"
     " by itself. To return to the old version, press Ctrl-C, restore the old files, and repeat"
@@ -70,7 +63,7 @@ class ProgressLog:
 class RolloutMonitor:
     """Tracks the rollout of an application version through the status that the nodes report.
 
-    This class has the rules of plain `publish`. Subclasses have those of `--strict` and of `start`.
+    A subclass adds what `publish` and `azure up` must see before they succeed.
     """
 
     def __init__(self, session: ClusterSession) -> None:
@@ -123,7 +116,7 @@ class RolloutMonitor:
 
     def accepts_failing_standbys(self, _view: ClusterView, _release: Release) -> bool:
         """Return whether a rollout that has ended without some standbys counts as a success."""
-        return False
+        return True
 
     def has_ended(self, view: ClusterView, release: Release) -> bool:
         """Print progress, and return whether clients are served and nothing is left to wait for."""
@@ -237,9 +230,7 @@ class RolloutMonitor:
             if has_refused_release(node, release):
                 refusal = node.release.refused if node.release else ""
                 self.progress.report(
-                    node.node,
-                    "the service cannot be updated because the node rejected the release or"
-                    f" its agent ({refusal})",
+                    node.node, f"the node has rejected the release or its agent ({refusal})"
                 )
                 return True
             if node.node not in lagging_nodes and has_version_failed(node, release.application):
@@ -254,23 +245,6 @@ def get_version(release: Release) -> str | None:
     return release.application.version if release.application else None
 
 
-def build_rollout_request(session: ClusterSession, release: Release) -> ChangeRequest:
-    """Return a request that waits for a rollout, unless that is left to `start`."""
-    stop = get_service_stop(release)
-    if not (stop and stop.version):
-        return replace(RolloutMonitor(session).build_request(), conclude=describe_unseen_result)
-
-    def has_version_served(view: ClusterView, release: Release) -> bool:
-        return bool(list_nodes_in_state(view, get_version(release), VersionState.INSTALLED))
-
-    return ChangeRequest(
-        is_fulfilled=has_version_served,
-        unfulfilled_message="The version has not been tried yet.",
-        list_notices=lambda _view, _release: [STOP_NOTICE],
-        should_stop_waiting=lambda view, release: not find_lagging_nodes(view, release.generation),
-    )
-
-
 def explain_replaced_version(view: ClusterView, release: Release) -> str | None:
     """Return that a later release has replaced a release's version and what to do, or None."""
     if release.application is None or not is_version_replaced(view, release):
@@ -278,17 +252,6 @@ def explain_replaced_version(view: ClusterView, release: Release) -> str | None:
     return (
         f"A later release has replaced version {release.application.version}, so the nodes no"
         " longer roll it out. To follow the later version, run `active-passive status`."
-    )
-
-
-def describe_unseen_result(view: ClusterView, release: Release, is_complete: bool) -> str | None:
-    """Return a warning if `publish` exits with 0 although it has not seen the version serve."""
-    is_unseen = not view.is_reachable or (is_complete and view.verdict != Verdict.SERVED)
-    if release.application is None or not is_unseen:
-        return None
-    return (
-        f"warning: this computer could not see whether version {release.application.version} serves"
-        " clients, so the exit code does not tell. In a pipeline, use `publish --strict`."
     )
 
 

@@ -240,4 +240,4 @@ def install_signing_key(session: ClusterSession, cluster: RunningCluster) -> Non
             " lost computer, remove its key with `active-passive keys remove NAME`, and then run"
             " `active-passive keys replace`."
         )
-    wait_and_report(session, publication, ChangeRequest(), unreachable_exit_code=0)
+    wait_and_report(session, publication, ChangeRequest())

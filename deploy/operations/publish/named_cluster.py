@@ -39,10 +39,17 @@ class NamedCluster:
     state: StateDir | None
     release: Release | None
 
-    def find_nodes(self, nodes_file: Path | None, bootstrap_url: str | None = None) -> NodesInfo:
+    def find_nodes(
+        self,
+        nodes_file: Path | None,
+        bootstrap_url: str | None = None,
+        *,
+        is_published: bool = False,
+    ) -> NodesInfo:
         """Return the cluster's nodes, given the options `--nodes-info` and `--bootstrap-url`.
 
-        Raise `CommandError` if the operator has a web site, but only the sample's nodes are known.
+        Raise `CommandError` if only the sample's nodes are known, and the operator has a web site,
+        or has a project of their own whose release `is_published`.
         """
         if nodes_file:
             nodes = read_nodes_info(nodes_file)
@@ -63,7 +70,14 @@ class NamedCluster:
                 " docs/pipeline.md."
             )
         is_in_checkout = Path.cwd() == DEFAULT_NODES_FILE.parent
-        if (self.config or SETTINGS_FILE).exists() or not is_in_checkout:
+        has_settings_file = (self.config or SETTINGS_FILE).exists()
+        if is_published and has_settings_file:
+            raise CommandError(
+                "Nothing was published, because the nodes are unknown. List their names and"
+                f" addresses in {NODES_FILE_NAME}, as docs/pipeline.md shows. For the addresses of"
+                f" the local lab, add --nodes-info {quote_path(DEFAULT_NODES_FILE)}."
+            )
+        if has_settings_file or not is_in_checkout:
             click.echo(
                 f"warning: you have no {NODES_FILE_NAME} in {Path.cwd()}, so the nodes get the"
                 " addresses of the local lab, which do not work on your own VMs. See"
@@ -98,19 +112,27 @@ class NamedCluster:
                 return file
         return None
 
-    def describe_ignored_nodes_file(self, nodes: NodesInfo) -> Iterator[str]:
-        """Yield a warning if a node list that no option has named differs from the `nodes` used."""
+    def describe_ignored_nodes_file(self, nodes: NodesInfo) -> str:
+        """Return that a node list which no option has named differs from the `nodes`, or ""."""
         file = self.find_local_nodes_file()
         if not file:
-            return
-        with suppress(CommandError, ConfigError):  # An unused file must not stop the command.
-            if redact_subscription_ids(read_nodes_info(file)) == redact_subscription_ids(nodes):
-                return
+            return ""
+        with suppress(CommandError, ConfigError):
+            # Another checkout of this project has a copy of the sample.
+            unedited = map(redact_subscription_ids, (nodes, read_nodes_info(DEFAULT_NODES_FILE)))
+            if redact_subscription_ids(read_nodes_info(file)) in unedited:
+                return ""
         addresses = ", ".join(f"{name} at {entry['public_ip']}" for name, entry in nodes.items())
-        yield (
-            f"warning: {file} was not applied, and the cluster keeps its nodes: {addresses}. To"
-            f" apply the file, add --nodes-info {quote_path(file)}."
+        return (
+            f"{file} differs from the cluster's nodes: {addresses}. To apply the file, add"
+            f" --nodes-info {quote_path(file)}. If it is outdated or for another cluster, move"
+            " it away."
         )
+
+    def validate_nodes_file_is_applied(self, nodes: NodesInfo) -> None:
+        """Raise `CommandError` if a release with these `nodes` would ignore an edited node list."""
+        if problem := self.describe_ignored_nodes_file(nodes):
+            raise CommandError(f"Nothing was published. {problem}")
 
     def find_bootstrap_url(self, nodes: NodesInfo) -> str:
         """Return the URL from which the `nodes` download releases, or raise `CommandError`."""

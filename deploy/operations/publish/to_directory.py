@@ -1,7 +1,6 @@
 """Write a release to the directory of the operator's own web server."""
 
 import json
-from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -10,11 +9,12 @@ import click
 
 from agent.config.release import Release
 from deploy import LAB_STATE_DIR, CommandError
-from deploy.cluster.nodes_info import read_nodes_info
 from deploy.cluster.settings import SETTINGS_FILE, Settings
 from deploy.operations.change.apply_release import OperatorSession, announce_and_publish
 from deploy.operations.change.exports import open_served_directories
-from deploy.operations.change.undelivered_settings import describe_undelivered_settings
+from deploy.operations.change.undelivered_settings import (
+    review_undelivered_settings,
+)
 from deploy.operations.publish.dry_run import preview_change
 from deploy.operations.publish.named_cluster import NamedCluster
 from deploy.operations.publish.site_owner import find_site_owner
@@ -22,7 +22,6 @@ from deploy.operations.publish.to_cluster import (
     PublishOptions,
     apply_config_file,
     describe_wrong_key,
-    lacks_key_for_application,
     prepare_agent_update,
     prepare_first_release,
     record_published_nodes,
@@ -55,15 +54,14 @@ def publish_to_directory(
 ) -> Release:
     """Write a release to a web server's directory and return it, without waiting for the nodes.
 
-    Without `state_dir`, the cluster is the one that the settings name. `is_join` has three effects:
+    Without `state_dir`, the cluster is the one that the settings name. `is_join` has two effects:
 
     - The release goes to all of the cluster's directories, including the state's empty `site`.
     - The cluster key is compared with the release even if `state_dir` is given.
-    - A key that does not fit is always an error, because the scripts of `join` contain it.
     """
     settings, config, nodes_info = options.settings, options.config, options.nodes_info
     if not with_application:
-        settings = omit_application(settings, ["setup"])
+        settings = omit_application(settings)
     try:
         cluster = open_cluster_for_site(settings, config, state_dir, site, nodes_info)
         state = cluster.state
@@ -75,20 +73,15 @@ def publish_to_directory(
         else:
             destination = open_one_directory(state, site, warn)
         previous = fetch_and_cache_release(destination, folder, key)
-        release, settings, warnings = prepare_release(
-            session, cluster, site, previous, options, key=key
-        )
-        key_dir = folder
+        release, settings = prepare_release(session, cluster, site, previous, options, key=key)
         is_found_by_name = is_join or not state_dir
         if state and is_found_by_name and (problem := describe_wrong_key(release, settings, state)):
-            if is_join or release.key_fingerprint:
-                raise CommandError(problem)
-            warnings.append(f"warning: {problem}")
-            key_dir = None
-        for warning in warnings:
-            click.echo(warning, err=True)
-        draft = apply_config_file(release, config or SETTINGS_FILE, settings, key_dir)
-        files = draft.encrypt_files(StateDir(key_dir or Path()).key_file)
+            raise CommandError(problem)
+        if previous and state and config and not is_join:  # `join` applies such settings itself.
+            for notice in review_undelivered_settings(settings, release, state, config):
+                click.echo(notice, err=True)
+        draft = apply_config_file(release, config or SETTINGS_FILE, settings, folder)
+        files = draft.encrypt_files(StateDir(folder or Path()).key_file)
         change = ReleaseChange(
             destination,
             previous,
@@ -102,10 +95,7 @@ def publish_to_directory(
         if options.is_dry_run:
             preview_change(session, change)
             return draft.release
-        has_unapplied_input = bool(warnings) or lacks_key_for_application(settings, key_dir)
-        publication = announce_and_publish(
-            session, change, key, has_unapplied_input=has_unapplied_input
-        )
+        publication = announce_and_publish(session, change, key)
     except OSError as error:
         raise CommandError(f"Could not write the release to {site.location}: {error}.") from error
     release = publication.after.release
@@ -142,22 +132,25 @@ def prepare_release(
     options: PublishOptions,
     *,
     key: Path,
-) -> tuple[Release, Settings, list[str]]:
-    """Return the next release, the settings to apply to it, and warnings about unused input."""
-    nodes_info = options.nodes_info
+) -> tuple[Release, Settings]:
+    """Return the next release and the settings to apply to it. Raises `CommandError`."""
+    state = cluster.state
     if previous:
-        if nodes_info:
-            cluster.validate_node_names(read_nodes_info(nodes_info))
-        release = prepare_agent_update(session, previous.release, nodes_info)
-        settings, warnings = select_settings_to_publish(cluster, release, site, options)
-    else:
-        settings = name_new_cluster(cluster, options)
-        nodes = cluster.find_nodes(nodes_info)
-        release = prepare_first_release(settings, nodes, settings.name, key)
-        warnings = []
-    if not nodes_info:
-        warnings.extend(cluster.describe_ignored_nodes_file(release.nodes))
-    return release, settings, warnings
+        name = previous.release.cluster
+        try:
+            validate_config_fits_cluster(options, name, state.path if state else None)
+        except CommandError as error:
+            raise CommandError(
+                f"{error} If cluster {name} was published by mistake and has no nodes, delete"
+                f" {site.path / 'bootstrap'}, and publish again."
+            ) from error
+        release = prepare_agent_update(session, previous.release, state, options)
+        return release, replace(cluster.settings, name=name)
+    settings = name_new_cluster(cluster, options)
+    nodes = cluster.find_nodes(options.nodes_info, is_published=True)
+    if not options.nodes_info:
+        cluster.validate_nodes_file_is_applied(nodes)
+    return prepare_first_release(settings, nodes, settings.name, key), settings
 
 
 def name_new_cluster(cluster: NamedCluster, options: PublishOptions) -> Settings:
@@ -175,30 +168,9 @@ def name_new_cluster(cluster: NamedCluster, options: PublishOptions) -> Settings
     return replace(cluster.settings, name=name)
 
 
-def select_settings_to_publish(
-    cluster: NamedCluster, release: Release, site: DirectorySite, options: PublishOptions
-) -> tuple[Settings, list[str]]:
-    """Return the settings that `publish --to` applies to a release, and warnings about the rest.
-
-    Raise `CommandError` if the settings file is for another cluster.
-    """
-    state = cluster.state
-    try:
-        validate_config_fits_cluster(options, release.cluster, state.path if state else None)
-    except CommandError as error:
-        raise CommandError(
-            f"{error} If cluster {release.cluster} was published by mistake and has no nodes,"
-            f" delete {site.path / 'bootstrap'}, and publish again."
-        ) from error
-    settings = replace(cluster.settings, name=release.cluster)
-    if not options.is_config_named or not state:
-        return settings, []
-    return settings, list(describe_undelivered_settings(settings, release, state))
-
-
-def omit_application(settings: Settings, names: Iterable[str]) -> Settings:
-    """Return the settings without the secrets, and with the named settings no longer applied."""
-    return replace(settings, explicit_names=settings.explicit_names.difference(names), secrets=())
+def omit_application(settings: Settings) -> Settings:
+    """Return the settings without the service and its secrets."""
+    return replace(settings, explicit_names=settings.explicit_names - {"setup"}, secrets=())
 
 
 def record_publication(state: StateDir, site: DirectorySite, release: Release, key: Path) -> None:

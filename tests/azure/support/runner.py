@@ -182,6 +182,7 @@ class Team:
                 "effective": generation,
                 "waits_for": [],
                 "runs": release.build,
+                "proven": True,
             },
             **progress,
         )

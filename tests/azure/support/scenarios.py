@@ -70,8 +70,11 @@ def write_file(operator, name, content):
 def run_on_cluster(operator, *argv):
     """Run a command that publishes a release, and expect that the fake's VMs are unreachable."""
     outcome = operator.deploy(*argv, "--cluster", str(operator.state))
+    if argv[0] == "publish":  # The operator adds --no-wait.
+        outcome.expect_success()
+        return outcome
     assert_names(outcome.output, "node1", "node2", "node3")  # Each is reported as unreachable.
-    assert outcome.code == (argv[0] != "publish"), outcome.output
+    assert outcome.code == 1, outcome.output
     return outcome
 
 

@@ -14,6 +14,10 @@ from deploy.lab.demo import DEMO_UNIT_NAME
 from deploy.lab.variants.old_release import extract_commit
 from deploy.operations.change.apply_release import EXIT_NOT_APPLIED
 from deploy.release.edit import build_agent
+from deploy.release.publish import load_cached_release
+from deploy.status.judging.cluster_view import find_lagging_nodes, poll_cluster_views
+from deploy.status.reading.fetch import load_cluster_endpoints
+from deploy.status.reading.port_probe import omit_port_test
 from tests.agent.support.agent_source import replace_once
 from tests.lab.support.cluster import (
     CHECKOUT,
@@ -88,8 +92,14 @@ def publish_from(checkout, *options, timeout_seconds=UPGRADE_TIMEOUT_SECONDS):
     """Publish one release from the given checkout, and assert that the nodes apply it.
 
     On a busy host, `publish` exits with 1 if a node's self-check of the agent has timed out. The
-    command is then repeated, but only to wait for the same release.
+    command is then repeated, but only to wait for the same release. Without `options`, this does
+    not wait for the agent's trial, because callers act or check during it.
     """
+    source = checkout / "deploy/cli/publish.py"
+    if not options and source.exists() and "no_wait" in source.read_text():
+        run_cli("publish", *CLUSTER_OPTION, "--no-wait", checkout=checkout)
+        wait_for_release(timeout_seconds)
+        return
     command = [sys.executable, "-m", "deploy", "publish", *CLUSTER_OPTION, *options]
     releases = set()
     for _ in range(PUBLISH_ATTEMPTS):
@@ -110,6 +120,18 @@ def publish_from(checkout, *options, timeout_seconds=UPGRADE_TIMEOUT_SECONDS):
             return
         RELEASE_FILE.touch()  # See `repeat_slow_self_checks`.
     pytest.fail(f"the nodes did not apply the release from {checkout}")
+
+
+def wait_for_release(timeout_seconds):
+    """Wait until all nodes that answer have applied the lab's latest release."""
+    generation = load_cached_release(LAB_STATE_DIR).generation
+    cluster = omit_port_test(load_cluster_endpoints(LAB_STATE_DIR))
+    for view in poll_cluster_views(cluster, timeout_seconds):
+        if view.is_reachable and not find_lagging_nodes(view, generation):
+            return
+        if any(node.release and node.release.refused for node in view.nodes):
+            RELEASE_FILE.touch()  # See `repeat_slow_self_checks`.
+    pytest.fail(f"the nodes did not apply release {generation}")
 
 
 def replace_agent(cluster, checkout):

@@ -147,6 +147,9 @@ class Operator:
 
         Return its process and its output file. If `typed` is None, the input is a FIFO.
         """
+        # The fake's VMs run no agent, so there is no rollout to wait for.
+        if ("publish" in argv[:1] or argv[:2] == ("azure", "up")) and "--no-wait" not in argv:
+            argv = (*argv, "--no-wait")
         with START_LOCK:
             self.count += 1
             typed_file = self.folder / f"input-{self.count}"
