@@ -47,7 +47,9 @@ def test_recovered_computer_controls_the_same_cluster(operator, settings):
 
     del new.environment["AZURE_SUBSCRIPTION_ID"]  # The nodes know it.
     address = before["nodes"]["node2"]["public_ip"]
-    new.deploy("recover", address, "--install-key", *build_endpoint_options(new)).expect_success()
+    outcome = new.deploy("recover", address, "--install-key", *build_endpoint_options(new))
+    assert outcome.code == 1, outcome.output  # The fake's VMs serve no status page.
+    assert "is published" in outcome.output
     for name in ("endpoints", "nodes_info"):
         assert new.read_state(name) == operator.read_state(name)
     assert new.key == operator.key
