@@ -33,7 +33,7 @@ def init_command(example: str | None) -> None:
     first_step = "Read README.md" if example else "Describe your service in cluster.toml"
     if can_run_lab():
         click.echo(f"{first_step}, and then try the cluster on this machine:")
-        click.echo(f"  {get_program_command()} lab up --config cluster.toml")
+        click.echo(f"  {get_program_command()} lab up")
     else:
         click.echo(f"{first_step}, and then see what the cluster would need on Azure:")
         click.echo(f"  {get_program_command()} azure plan")

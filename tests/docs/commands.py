@@ -49,7 +49,7 @@ Write these settings in `cluster.toml`, for which there is a [template](cluster.
 also accept each setting as an option, for example `--disk-gib 64`, which overrides the file. For a
 list, repeat the option.
 
-`publish --config` delivers the settings that apply at once or by a rollout, in which one node at a
+`publish` delivers the settings that apply at once or by a rollout, in which one node at a
 time tries the new value. It refuses a change that only `azure up` can apply, and
 [Change a setting later](azure-operate.md#change-a-setting-later) explains those steps.
 

@@ -21,7 +21,7 @@ from deploy.operations.lab.differences import choose_suite
 from deploy.operations.project.init import build_example_files, create_new_files
 
 FOLDER = Path(__file__).parents[4] / "docs/applications"
-LAB_UP_COMMAND = re.compile(r"^ *active-passive lab (up --config .*?)(?: +#.*)?$", re.MULTILINE)
+LAB_UP_COMMAND = re.compile(r"^ *active-passive lab (up\b.*?)(?: +#.*)?$", re.MULTILINE)
 
 
 class Client:
@@ -78,7 +78,7 @@ def read_lab_arguments(name):
     """Return the arguments of the `lab` command in the application's README."""
     text = (FOLDER / name / "README.md").read_text(encoding="utf-8")
     match = LAB_UP_COMMAND.search(text)
-    assert match, f"{name}/README.md has no `active-passive lab up --config`"
+    assert match, f"{name}/README.md has no `active-passive lab up`"
     return match[1].split()
 
 
