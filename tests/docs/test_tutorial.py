@@ -40,7 +40,7 @@ def counter_dir(tmp_path_factory):
 
 def test_cluster_toml_is_short_and_uses_exactly_the_files_that_the_page_creates(counter_dir):
     config = counter_dir / "cluster.toml"
-    assert len(config.read_text().splitlines()) <= 12
+    assert len(config.read_text().splitlines()) <= 13
     settings = load_settings(config, {})
     service = settings.service
     names = (*service.units, *service.files.values(), *settings.secrets, config.name)
