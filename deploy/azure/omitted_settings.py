@@ -11,6 +11,7 @@ from deploy.cluster.client_filter import needs_http_from, validate_http_from
 from deploy.cluster.file_record import list_deleted_settings
 from deploy.cluster.omitted_settings import (
     REMOVED_SERVICE_NOTICE,
+    describe_leftovers,
     find_omitted_differences,
     format_toml_value,
     get_default,
@@ -18,7 +19,7 @@ from deploy.cluster.omitted_settings import (
 )
 from deploy.cluster.operating_systems import UBUNTU_24_04
 from deploy.cluster.ports import HTTP_PORT
-from deploy.cluster.settings import UNPUBLISHED_DELIVERIES, Settings, list_settings, split_tag
+from deploy.cluster.settings import UNPUBLISHED_DELIVERIES, Settings, list_settings
 from deploy.release.publish import load_cached_release
 from deploy.release.published_settings import read_published_settings
 from deploy.state_dir import StateDir
@@ -122,19 +123,3 @@ def describe_deleted_lines(settings: Settings, deployed: Mapping[str, Any]) -> I
                 f" so the default {format_toml_value(name, get_default(settings, name))} applies"
                 f"{scope}."
             )
-
-
-def describe_leftovers(settings: Settings, deployed: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a notice for the tags and the identity that only the operator can remove."""
-    wanted = {split_tag(tag)[0] for tag in settings.tags}
-    if old_keys := [key for key, _, _ in map(split_tag, deployed["tags"]) if key not in wanted]:
-        yield (
-            f"`azure up` removes no tags. Remove {', '.join(old_keys)} from the cluster's resources"
-            " in the Azure portal."
-        )
-    identity = deployed.get("managed_identity", "")
-    if identity and identity.lower() != settings.managed_identity.lower():
-        yield (
-            f"The existing VMs keep their earlier managed_identity {identity.rpartition('/')[2]}."
-            " See docs/azure-operate.md#remove-an-identity."
-        )

@@ -5,7 +5,7 @@ deleted the line, or must add it.
 """
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from deploy import CommandError
@@ -120,3 +120,20 @@ def format_line(settings: Settings, name: str, value: Any, *, is_verified: bool)
     if default is None or normalize_value(name, value) == normalize_value(name, default):
         return f"{name} = {text}"
     return f"{name} = {text}   # The default is {format_toml_value(name, default)}."
+
+
+def describe_leftovers(settings: Settings, deployed: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a notice for the tags and the identity that only the operator can remove."""
+    wanted = {split_tag(tag)[0] for tag in settings.tags}
+    deployed_keys = [split_tag(tag)[0] for tag in deployed.get("tags", ())]
+    if old_keys := [key for key in deployed_keys if key not in wanted]:
+        yield (
+            f"`azure up` removes no tags. Remove {', '.join(old_keys)} from the cluster's resources"
+            " in the Azure portal."
+        )
+    identity = deployed.get("managed_identity", "")
+    if identity and identity.lower() != settings.managed_identity.lower():
+        yield (
+            f"The existing VMs keep their earlier managed_identity {identity.rpartition('/')[2]}."
+            " See docs/azure-operate.md#remove-an-identity."
+        )

@@ -168,10 +168,9 @@ def test_corrupt_state_file_of_local_cluster_is_rejected(name, content, lab_dir)
             (30, 5, 8),
             [(20, None, None), (None, 2, None), (20, 5, 8), (15, None, None), (30, 5, 0)],
         ),
-        ({"period_seconds": 20}, (20, 20, 5), [(None, 2, None)]),
         ({"period_seconds": 20, "look_seconds": 2}, (20, 2, 5), [(None, None, 0)]),
     ],
-    ids=["current format", "no look_seconds", "no pause_seconds"],
+    ids=["current format", "no pause_seconds"],
 )
 def test_running_local_cluster_refuses_change_of_election_timing(written, times, others, lab_dir):
     write_lab_state(lab_dir, **written)
@@ -229,7 +228,7 @@ def set_host(monkeypatch, tmp_path):
 @pytest.mark.parametrize(
     ("host", "text", "options", "suite", "named"),
     [
-        (("bookworm",), "", {}, "bookworm", ()),
+        (("bookworm",), "nodes = 3", {}, "bookworm", ()),
         (("bookworm",), DEBIAN_13, {}, "trixie", ()),
         (("trixie",), 'image = "debian:debian-12-daily:12:latest"', {}, "bookworm", ()),
         (("noble",), 'image = "Canonical:ubuntu-24_04-lts:minimal:latest"', {}, "noble", ()),

@@ -11,7 +11,7 @@ from agent.config.release import Release
 from agent.config.settings import Delivery, format_setting_value
 from deploy import LAB_STATE_DIR, CommandError
 from deploy.cluster.file_record import list_deleted_settings
-from deploy.cluster.omitted_settings import format_toml_value, normalize_value
+from deploy.cluster.omitted_settings import describe_leftovers, format_toml_value, normalize_value
 from deploy.cluster.settings import (
     SETTING_FIELDS,
     SETTINGS_FILE,
@@ -64,6 +64,9 @@ def review_undelivered_settings(
     fixed_names: tuple[str, ...] = FIXED_ON_ANY_VMS if endpoints else ("nodes",)
     if is_on_azure:
         fixed_names = list_settings(Delivery.CREATION)
+        # The nodes keep the URL of their web site. Only a storage account can be made private.
+        if "://" in f"{settings.web_site} {deployed.get('web_site')}":
+            fixed_names += ("web_site",)
     else:
         names = [name for name in names if name in deployed]  # Nothing could confirm the others.
     if fixed := [name for name in names if name in fixed_names and name in deployed]:
@@ -85,11 +88,12 @@ def review_undelivered_settings(
             f"Nothing was published, because only `azure up` can apply {', '.join(pending)}. It"
             f" also publishes the rest of {config}, so run `{program} azure up{option}`."
         )
-    return [
+    notices = [
         describe_difference(name, settings, deployed, remedy)
         for name, remedy in remedies.items()
         if name not in is_pending
     ]
+    return [*notices, *describe_leftovers(settings, doubted)]
 
 
 def list_changed_settings(
