@@ -1,24 +1,18 @@
 """Makes the jobs of the cron files in `files` run on the active node only, as part of the service.
 
 cron itself runs on every node, because other jobs look after the node. So each job is moved into a
-program of its own, and the cron file calls that program through a launcher.
+program of its own, and the cron file calls that program through a launcher. The `active-passive`
+command imports this module too, so it must load on Windows.
 """
 
-import contextlib
-import pwd
 import re
 import shlex
-from collections.abc import Iterable
-from pathlib import Path
 
 from agent.installer.files import iter_content
 from agent.installer.sources import Link, OperatorFiles
-from agent.installer.units import UNIT_DIR
 from agent.util.files import EXECUTABLE_PREFIXES
-from agent.util.programs import ProgramError, run_program
 from agent.util.refusal import RefusalError
 
-CRON_UNIT = "cron.service"
 CRON_LAUNCHER_PATH = "/usr/local/lib/active-passive/run-cron-job"
 CRON_JOBS_DIR = "/usr/local/lib/active-passive/cron"
 SYSTEM_CRONTAB = "/etc/crontab"
@@ -169,31 +163,3 @@ def convert_cron_files(files: OperatorFiles) -> dict[str, bytes]:
         if CRON_PATH_PATTERN.fullmatch(path) and not isinstance(source, Link):
             converted |= convert_cron_file(path, b"".join(iter_content(source)))
     return {CRON_LAUNCHER_PATH: CRON_LAUNCHER.encode(), **converted} if converted else {}
-
-
-def validate_cron_users(converted_files: Iterable[bytes]) -> None:
-    """Raise `RefusalError` if the user of a job does not exist."""
-    for content in converted_files:
-        for user in re.findall(rf" root {CRON_LAUNCHER_PATH} '?([^\s']+)".encode(), content):
-            try:
-                pwd.getpwnam(user.decode())
-            except KeyError:
-                raise make_cron_refusal(
-                    f"the user {user.decode()} of a cron job does not exist; correct the name"
-                    " before the job's command, or create the user in a setup script"
-                ) from None
-
-
-def start_cron() -> None:
-    """Run cron on this node, unless it is a unit of the service. Raises `RefusalError`."""
-    if Path(UNIT_DIR, "active.target.wants", CRON_UNIT).is_symlink():
-        return
-    with contextlib.suppress(ProgramError):
-        run_program("systemctl", "enable", "--now", CRON_UNIT)
-        # A unit that an earlier version had in `units` is skipped without an error.
-        run_program("systemctl", "is-active", "--quiet", CRON_UNIT)
-        return
-    raise make_cron_refusal(
-        "cron does not start on a passive node, as when an earlier version had it in `units`; add"
-        " cron to `units`, which also limits the node's other cron jobs to the active node"
-    )

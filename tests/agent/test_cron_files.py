@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from agent.installer import cron
+from agent.installer import cron, cron_daemon
 from agent.util.refusal import RefusalError
 from tests.support.messages import assert_names
 
@@ -68,5 +68,5 @@ def test_anacrontab_with_only_debians_jobs_and_guarded_ones_is_accepted():
 def test_job_of_an_unknown_user_is_refused():
     files = cron.convert_cron_files({PATH: b"@daily root true\n* * * * * php7 /opt/job.php\n"})
     with pytest.raises(RefusalError) as refusal:
-        cron.validate_cron_users(files.values())
+        cron_daemon.validate_cron_users(files.values())
     assert_names(str(refusal.value), "php7")

@@ -17,7 +17,7 @@ from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "d931bf1c15143f33d6ea9cb4c7dc7e0bdf54c0671730efdf0dfc1d3073d9669d",
+    INSTALLER_ENTRY_MODULE: "5b7b536688d58d196d9ffd53b7808f76bf4dcca6b1c70de58b4bd40e03088afd",
     CHECK_ENTRY_MODULE: "15c8c9fca554d84e8bbe06f788bd721f364a979f3bd856d3b49ec82f4b2757f5",
 }
 """The hashes of the bundled programs, recorded here so that their test needs no Git history."""
