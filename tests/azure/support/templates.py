@@ -24,7 +24,7 @@ def generate_template(operator):
     """Run `azure template`, check that it omits the cluster key, and return the template."""
     output = run_template(operator)
     assert operator.key not in output
-    return json.JSONDecoder().raw_decode(output)[0]
+    return json.JSONDecoder().raw_decode(output, output.index("{\n"))[0]  # Skip any notice.
 
 
 def deploy_template(operator, template, mode="Incremental", **more):
