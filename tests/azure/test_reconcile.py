@@ -29,6 +29,7 @@ def test_recreated_node_of_legacy_cluster_gets_same_config_as_peers(
 ):
     prepare(operator)
     operator.write_settings(**settings)
+    run_up(operator)  # The release records that the file now has the value of the option.
     assert operator.run("plan").code == 0
     operator.azure.remove_vm("node2")
     run_up(operator)
