@@ -4,7 +4,7 @@ import contextlib
 import json
 import re
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from typing import Annotated, Any, NamedTuple
 
 from agent.protocol.state import ElectionState
@@ -18,7 +18,7 @@ from agent.util.clocks import format_utc_ms
 from agent.util.files import write_atomic
 from agent.util.json_codec import OPTIONAL_REASON, from_json, to_json, values_by_key
 from agent.util.paths import Paths
-from agent.util.reason import Reason, collect_reason_fields
+from agent.util.reason import Reason, collect_reason_fields, restore_reason
 from agent.util.state_file import StateFile, TextStateFile
 
 HISTORY_RETENTION_SECONDS = 90 * 86_400
@@ -40,14 +40,6 @@ class HistoryContext(NamedTuple):
     refusal_reason: Annotated[Reason | None, "refused", OPTIONAL_REASON] = None
     # This says why the node cannot take the active role.
     unfit_reason: Annotated[Reason | None, "unfit", OPTIONAL_REASON] = None
-
-
-def restore_reason(message: str, description: Mapping[str, Any]) -> Reason:
-    """Return the reason with a message and with its entry in the status's `codes`."""
-    fields = dict(description)
-    code = fields.pop("code", None)
-    cause = fields.pop("cause", None)
-    return Reason(code, message, restore_reason("", cause) if cause else None, **fields)
 
 
 def trim_history(lines: list[str]) -> list[str]:

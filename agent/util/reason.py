@@ -56,6 +56,14 @@ def parse_reason(message: str | None) -> Reason | None:
     return Reason(None, message) if message else None
 
 
+def restore_reason(message: str, description: Mapping[str, Any]) -> Reason:
+    """Return the reason with a message and with its entry in the status's `codes`."""
+    fields = dict(description)
+    code = fields.pop("code", None)
+    cause = fields.pop("cause", None)
+    return Reason(code, message, restore_reason("", cause) if cause else None, **fields)
+
+
 def format_reason(reason: Reason | None) -> str:
     """Return the message of a reason, or "" if there is no reason."""
     return str(reason) if reason else ""
