@@ -1,5 +1,6 @@
 """Tests for the unit that keeps the service's units loaded in systemd."""
 
+import logging
 import os
 
 import pytest
@@ -8,7 +9,8 @@ from tests.agent.support import loader
 
 
 @pytest.fixture
-def units(world):
+def units(world, caplog):
+    caplog.set_level(logging.WARNING)  # The simulator turns logging off when it is loaded.
     world.join_unit("web.service")
     return loader.LoadedUnits()
 

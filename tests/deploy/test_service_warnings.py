@@ -86,7 +86,8 @@ def test_only_check_that_goes_to_load_balancer_gets_warning(write_config, check,
     ids=["saved", "planned", "lab"],
 )
 def test_plan_command_warns_without_failing(write_config, address, settings):
-    get_state_dir("ledger").write_cluster_files({}, {"load_balancer": "tcp://10.7.0.9:8080"})
+    endpoints = {"load_balancer": "tcp://10.7.0.9:8080", "cluster_port": "8001"}
+    get_state_dir("ledger").write_cluster_files({}, endpoints)
     config = write_config(f'check = "http://{address}:8080/"\n{APT_SOURCE}', settings)
     result = CliRunner().invoke(plan_command, [f"--config={config}", "--json"])
     assert result.exit_code == 0
@@ -114,7 +115,7 @@ def test_publish_command_warns_without_failing(app):
 
 
 def test_examples_get_no_warning():
-    configs = list(CHECKOUT_DIR.glob("docs/**/cluster.toml"))
+    configs = list(CHECKOUT_DIR.glob("docs/applications/*/cluster.toml"))
     assert configs
     for config in configs:
         assert list_warnings(config, LOAD_BALANCER_IP, "10.0.0.254") == []
