@@ -64,5 +64,5 @@ def test_changed_file_selects_the_suites_that_use_it(file, suites):
 @pytest.mark.slow
 @pytest.mark.xdist_group("changed")
 def test_files_that_no_slow_suite_uses_select_none():
-    files = ["CHANGELOG.md", "docs/glossary.md", "tests/deploy/test_changed.py"]
+    files = ["SECURITY.md", "docs/glossary.md", "tests/deploy/test_changed.py"]
     assert find_affected_suites(files) == set()

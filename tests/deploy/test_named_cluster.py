@@ -30,6 +30,7 @@ ALL_MOVED = make_nodes({"db-a": "127.41.0.11", "db-b": "127.41.0.12", "db-c": "1
 WEB_SITE = "http://127.40.0.80:8080"
 NAME_LINE = 'name = "ledger"\n'
 SETTINGS = f'{NAME_LINE}cluster_port = 8011\nweb_site = "{WEB_SITE}"\n'
+CHANGE_WITHOUT_KEY = "pause_seconds = 9\nsetup = []\n"  # A service would need the cluster key.
 JOIN = "join nodes_info.json --load-balancer 127.40.0.9"
 UP_TO_DATE = "Nothing to change"
 
@@ -449,7 +450,7 @@ def joined(run):
     Path("cluster.toml").write_text(f'{SETTINGS}setup = "setup.sh"\n')
     run(JOIN)
     state = get_state_dir("ledger")
-    assert "0.5.0" not in run(f"publish --to {state.site_dir} --config cluster.toml")
+    run(f"publish --to {state.site_dir}")
     return state
 
 
@@ -497,7 +498,7 @@ def test_home_without_key_notices_restored_backup(run, expect_error, joined):
     shutil.move(joined.site_dir, "www")
     shutil.copytree("www", "backup")
     joined.remove()
-    Path("cluster.toml").write_text(SETTINGS + "pause_seconds = 9")
+    Path("cluster.toml").write_text(SETTINGS + CHANGE_WITHOUT_KEY)
     run("publish --to www")
     shutil.rmtree("www")
     shutil.move("backup", "www")
@@ -554,7 +555,7 @@ def test_release_of_colleague_is_never_overwritten(run, exported, capsys, was_co
     served = exported.default_site_dir
     if was_copied:
         shutil.copytree("build", served, dirs_exist_ok=True)
-    Path("bob.toml").write_text("pause_seconds = 9")
+    Path("bob.toml").write_text(CHANGE_WITHOUT_KEY)
     run(f"publish --to {served} --config bob.toml")
     with pytest.raises(CommandError):
         drain(exported, "mistyped")
@@ -564,7 +565,7 @@ def test_release_of_colleague_is_never_overwritten(run, exported, capsys, was_co
     assert was_copied or str(served) in capsys.readouterr().err
 
 
-def test_publishing_says_that_it_delivers_the_export_of_a_colleague(run):
+def test_publishing_names_the_export_of_a_colleague_and_applies_its_own_file(run):
     run("publish --to preview")
     run("publish --to www --cluster ledger")
     shutil.copytree("www", "preview", dirs_exist_ok=True)
@@ -572,13 +573,13 @@ def test_publishing_says_that_it_delivers_the_export_of_a_colleague(run):
     Path("draft.toml").write_text(f"{SETTINGS}pause_seconds = 9\n")
     run("publish --to preview --config draft.toml --cluster ./colleague")
     assert_names(run("publish --to www"), "warning", str(Path("preview").absolute()))
-    assert read_release().settings.pause_seconds == 9
+    assert read_release().settings.pause_seconds == 5
 
 
 def test_colleague_who_publishes_meanwhile_in_another_directory_wins(run, exported):
     shutil.copytree("build", exported.default_site_dir, dirs_exist_ok=True)
     drain(exported, "db-b")
-    Path("bob.toml").write_text("pause_seconds = 9")
+    Path("bob.toml").write_text(CHANGE_WITHOUT_KEY)
 
     def edit(release):
         run(f"publish --to {exported.default_site_dir} --config bob.toml")

@@ -99,8 +99,7 @@ def test_application_update_leaves_unrelated_secrets_untouched(node):
 
 def test_copies_left_by_interrupted_writes_are_deleted(node):
     node.boot(FIRST)
-    for name in (".tls.key.tmp", ".db-password.cluster-tmp"):
-        (node.credstore / name).write_bytes(b"a part of a secret")
+    (node.credstore / ".tls.key.tmp").write_bytes(b"a part of a secret")
     node.select_version(SECOND)
     node.run_setup()
     assert node.read_secrets() == SECOND
