@@ -73,6 +73,7 @@ def test_read_only_etc_fails_no_task_if_record_of_failures_is_missing(world):
 
 def test_node_stays_active_if_nonessential_files_are_unwritable(world):
     world.join_unit("writer.service")
+    world.systemd.units["mailer.service"] = "inactive"
     world.systemd.properties = {"mailer.service": {"PartOf": "writer.service"}}
     world.systemd.properties["writer.service"] = {"ConsistsOf": "mailer.service"}
     world.run()

@@ -33,8 +33,11 @@ def test_new_webhook_is_told_which_node_is_active(world):
 
 def test_failover_notification_names_previously_active_node(open_node):
     node = open_node(me="node2")
-    node.set_peer_active("node1")
     configure_webhook(node)
+    url = loader.load_current_release(node.paths).encrypted_webhook_url
+    told = loader.create_notification_state(url).availability.last_sent
+    told = told._replace(sequence_number=1, active_node="node1", term=1)
+    node.set_peer_active("node1", last_notification=told)
     run_periods(node)
     node.serve_marker("node1", CLOSES)
     node.advance_clock(node.timing.promise_seconds)
