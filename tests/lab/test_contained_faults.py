@@ -17,8 +17,8 @@ from tests.lab.support.cluster import (
     run_cli,
 )
 from tests.lab.support.marks import make_lab_spec, parametrize_lab
-from tests.lab.support.upgrades import AGENT, UPGRADE_TIMEOUT_SECONDS
-from tests.lab.test_upgrade import all_nodes_run, has_rolled_back
+from tests.lab.support.upgrades import AGENT, UPGRADE_TIMEOUT_SECONDS, count_rollbacks
+from tests.lab.test_upgrade import all_nodes_run
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 
@@ -37,7 +37,7 @@ def test_agent_with_broken_side_task_is_rolled_back_on_first_node(cluster):
         publish_agent(faulty)
         cluster.wait_for(
             f"the rollback of a broken {name}",
-            lambda agent=faulty: has_rolled_back(cluster, "node3", agent),
+            lambda agent=faulty: count_rollbacks(cluster, "node3", agent),
             UPGRADE_TIMEOUT_SECONDS,
         )
         assert cluster.find_nodes_running(compute_build_id(AGENT)) >= {"node1", "node2"}
