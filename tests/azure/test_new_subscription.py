@@ -200,7 +200,7 @@ def test_refused_region_is_not_suggested_again(newcomer):
 
 
 def test_existing_cluster_keeps_its_subscription_when_az_default_changes(operator):
-    """An explicit --subscription still takes precedence."""
+    """Another --subscription is refused."""
     create_cluster(operator)
     other = SUBSCRIPTION.replace("1", "3")
     install_az(
@@ -212,7 +212,7 @@ def test_existing_cluster_keeps_its_subscription_when_az_default_changes(operato
     assert plan.code == 0, plan.output
     assert SUBSCRIPTION in plan.output, plan.output
     assert operator.read_state("endpoints")["subscription"]
-    assert "SubscriptionNotFound" in operator.run("plan", "--subscription", other).output
+    assert_names(operator.run("plan", "--subscription", other).expect_error(), other, SUBSCRIPTION)
     for file in operator.state.iterdir():
         file.unlink()
     assert "SubscriptionNotFound" in operator.run("plan").output
