@@ -181,6 +181,10 @@ def test_error_for_disallowed_region_suggests_an_allowed_region(newcomer, allowe
     region = allowed[0] if allowed else "swedencentral"
     assert newcomer.azure.get_resource("virtualMachines", "node1")["location"] == region
     assert newcomer.azure.groups[NAME]["location"] == "westeurope"
+    if allowed:  # An option has chosen the region, so the operator must add it to the file.
+        line = f'region = "{region}"'
+        assert line in run_azure(newcomer, "plan").expect_error()
+        (newcomer.folder / "cluster.toml").write_text(line)
     plan = run_azure(newcomer, "plan")
     assert plan.code == 0, plan.output
     assert_names(plan.output.splitlines()[0], region)

@@ -93,7 +93,7 @@ def test_private_storage_account_requires_deploying_from_inside_its_network(oper
     add_existing_network(operator)
     operator.write_settings(**PRIVATE_SETTINGS, frontend="internal", subnet=SUBNET)
     refused = operator.run("up", "--yes")
-    assert "--yes --web-site private`" in refused.output  # The configured subnet is kept.
+    assert " --no-wait --web-site private`" in refused.output  # The configured subnet is kept.
     assert "azure down" not in refused.output
     operator.write_settings(
         **PRIVATE_SETTINGS, frontend="internal", subnet=SUBNET, web_site="private"
