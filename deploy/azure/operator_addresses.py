@@ -130,7 +130,9 @@ def keep_colleagues_addresses(cluster: AzureCluster, looked_up: Sequence[str]) -
     # Nor is that of a sole operator, who has only changed the signing key.
     is_alone = set(signers) == {owner for owner, _ in own}
     has_same_addresses = {address for _, address in deployed} == set(looked_up)
-    if not is_admitted or (has_notes and not (is_alone and has_same_addresses)):
+    has_all_firewalls = len(rules) == len(plan.nodes)  # A new one must get the notes too.
+    is_unchanged = is_alone and has_same_addresses and has_all_firewalls
+    if not is_admitted or (has_notes and not is_unchanged):
         cluster.ssh_rule_description = format_notes(own | kept)
     cluster.node_messages += [
         f"The firewall keeps admitting {address}, which may be a colleague's address. To remove"
