@@ -37,8 +37,7 @@ def with_deleted_vm(prepare):
 
 
 def create_cluster_without_releases(operator):
-    """Create a legacy cluster, whose nodes cannot be given new timing settings."""
-    WITHOUT_LOOK_TAG(operator)
+    create_cluster(operator)
     operator.azure.web_files.clear()
     (operator.state / "release.json").unlink()
 
@@ -175,7 +174,7 @@ REFUSALS = [
     (with_deleted_vm(WITHOUT_LOOK_TAG), ["--look-seconds=20`"], "--look-seconds", "2"),
     (with_deleted_vm(create_cluster), ["--pause-seconds=5`"], "--pause-seconds", "0"),
     (with_deleted_vm(WITHOUT_PAUSE_TAG), ["--pause-seconds=5`"], "--pause-seconds", "8"),
-    (create_cluster_without_releases, ["--look-seconds=20`"]),
+    (create_cluster_without_releases, ["its release", "`active-passive recover "]),
     (create_cluster, ["--cluster-port=80`"], "--cluster-port", "8080"),
     (WITHOUT_PORT_TAG, ["--cluster-port=80`"], "--cluster-port", "81"),
     (create_cluster, ["--region=swedencentral`"], "--region", "northeurope"),
@@ -301,7 +300,7 @@ def test_deployment_checks_vm_sizes_and_quota_after_registering_resource_provide
     output = unregister_providers(operator).run("up", "--yes").expect_error()
     _, _, error = output.partition(f"active-passive: {CAPACITY_STEP}: swedencentral: ")
     assert_names(error, *facts)
-    assert "--yes`" not in output  # The unchanged command is not suggested.
+    assert "--no-wait`" not in output  # The unchanged command is not suggested.
     assert {request.path.split("/")[-1] for request in list_mutations(operator.azure)} == {
         "register"
     }

@@ -55,11 +55,16 @@ def test_first_advice_in_new_subscription_leads_to_three_vms_of_4_gib(newcomer):
     azure.limits["cores"] = 10
     newcomer.write_settings()
     init_mariadb(newcomer)
+    config = newcomer.folder / "cluster.toml"
+    config.write_text(config.read_text().replace("192.0.2.0/24", "203.0.113.0/24"))
     refused = newcomer.run("up", typed=YES)
     assert_names(get_hint(refused), "2 cores", "4 GiB", "price")
     follow_hint(newcomer, refused, [], 0)[0].expect_success()
     assert list_sizes(azure) == ["Standard_D2als_v7"] * 3
     azure.log.records.clear()
+    line = 'size = "Standard_D2als_v7"'
+    assert line in newcomer.run("up", typed=YES).expect_error()
+    config.write_text(f"{line}\n{config.read_text()}")
     newcomer.run("up", typed=YES).expect_success()
     assert not azure.log.list_requests("PUT", "PATCH", "DELETE")
 

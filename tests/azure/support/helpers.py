@@ -66,12 +66,12 @@ def create_cluster(operator):
         (old,) = (name.encode() for name in azure.accounts)
         new = IMMUTABLE_SETTINGS.storage_account.encode()
         files = {name: content.replace(old, new) for name, content in files.items()}
-        CLUSTER_CACHE[azure.url] = pickled.replace(old, new), files
-    pickled, files = CLUSTER_CACHE[azure.url]
+        CLUSTER_CACHE[azure.url] = pickled.replace(old, new), files, bytes(operator.folder)
+    pickled, files, first_folder = CLUSTER_CACHE[azure.url]
     azure.groups, azure.resources, azure.accounts = pickle.loads(pickled)  # noqa: S301 - pickled above
     operator.state.mkdir(mode=0o700, parents=True, exist_ok=True)
     for name, content in files.items():
-        write_private(operator.state / name, content)
+        write_private(operator.state / name, content.replace(first_folder, bytes(operator.folder)))
     return operator
 
 
