@@ -16,6 +16,9 @@ from deploy.state_dir import get_state_dir
 UNKNOWN_ADDRESS = "0.0.0.1/32"
 """Stands for the addresses that operators have looked up with a URL in `ssh_from`."""
 
+OPERATOR_SOURCE_PATH = "FromOperator].sourceAddressPrefix"
+"""Marks a change to the addresses in the operators' firewall rules, which only `ssh_from` sets."""
+
 
 def compare_settings_with_azure(
     client: AzureClient, endpoints: Mapping[str, str], settings: Settings, saved: Mapping[str, Any]
@@ -44,7 +47,9 @@ def compare_settings_with_azure(
     for name, value in saved.items():
         if name != "ssh_from" or not any(map(is_url, settings.ssh_from)):
             plan = build_plan_without_lookups(replace(settings, **{name: value}))
-            yield name, bool(changes.difference(list_resource_changes(replace(cluster, plan=plan))))
+            caused = changes.difference(list_resource_changes(replace(cluster, plan=plan)))
+            # With the saved value, a rule that has other addresses may not exist at all.
+            yield name, any(name == "ssh_from" or OPERATOR_SOURCE_PATH not in c for c in caused)
 
 
 def build_plan_without_lookups(settings: Settings) -> Plan:

@@ -117,13 +117,14 @@ def test_cluster_of_a_release_keeps_everything(operator, released, version, monk
 
     change(operator, "drain", "node3")
     assert read_release(operator)["files"] == created["files"]
+    config = operator.folder / "cluster.toml"
+    site = dict(azure.web_files)
+    paste_printed_lines(operator.deploy("publish", *cluster).expect_error(), config)
     if version != PREVIOUS_VERSION:
-        site = dict(azure.web_files)
         refusal = operator.deploy("publish", *cluster).expect_error()
         assert_names(refusal, version, PREVIOUS_VERSION)
         assert azure.web_files == site
         released.run(PREVIOUS_RELEASE, "publish", *cluster)
-    config = operator.folder / "cluster.toml"
     paste_printed_lines(operator.run("plan").expect_error(), config)
     change(operator, "publish")
 
