@@ -16,6 +16,7 @@ from unittest.mock import patch
 
 import pytest
 
+from agent.util.reason import Reason
 from deploy.azure.reconcile import ROLE_WAIT
 from deploy.operations.change import apply_release
 from deploy.operations.drill import availability_sampler
@@ -219,7 +220,7 @@ FALSE_CLAIMS = {
     node_checks.check_cluster_serves: {
         "no active node": NO_ACTIVE_NODE,
         "no failback": set_nodes(forced_active="node2"),
-        "unfit node": alter("status", "node3", unfit="the disk is missing"),
+        "unfit node": alter("status", "node3", unfit=Reason("not_set_up", "no disk")),
         "stopped agent": alter("status", "node3", age_seconds=600),
     },
     node_checks.check_instance_metadata: {"other zone": alter("status", "node1", zone="3")},
