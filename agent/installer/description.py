@@ -1,6 +1,6 @@
 """The description of a service, as the command passes it to the installer."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 INSTALLER_NAME = "service-installer.py"
@@ -37,5 +37,7 @@ class NodeService(NamedTuple):
     """Whether the node's Apache has to make way for the service."""
     silence_seconds: int = DEFAULT_SILENCE_SECONDS
     """How long the check of a running service may go without a success."""
+    local_directories: Sequence[str] = ()
+    """The places whose content may stay behind on a node when the service moves."""
     parts: Mapping[str, list[str]] = {}
     """The parts of each source, archive or setup file that is too large for one download."""

@@ -8,6 +8,7 @@ from difflib import get_close_matches
 from pathlib import Path, PurePosixPath
 from urllib.parse import urlsplit
 
+from agent.disk.listed_places import EVERYWHERE, is_inside_any
 from agent.disk.path_rules import find_broken_path_rule
 from agent.installer.description import CHECK_UNIT, DEFAULT_SILENCE_SECONDS, URL_PREFIXES
 from deploy import CommandError
@@ -17,6 +18,7 @@ SERVICE_EXAMPLES = {
     "packages": '["mariadb-server"]',
     "units": '["mariadb"]',
     "directories": '["/var/lib/mysql"]',
+    "local_directories": '["/opt/billing/thumbnails"]',
     "check": '"mariadb-admin --skip-ssl ping"',
     "silence_seconds": "60",
     "files": '{ "/etc/billing.conf" = "billing.conf" }',
@@ -75,6 +77,10 @@ class Service:
     silence_seconds: int
     files: Mapping[str, str]
     """The local file or directory for each path on the node."""
+    local_directories: tuple[str, ...] = ()
+    """The places whose content may stay behind on a node when the service moves."""
+    names_local_directories: bool = False
+    """Whether the table has the key `local_directories`, which an upgrade requires."""
 
 
 def validate_service_keys(
@@ -183,6 +189,32 @@ def parse_directories(config: ConfigText, names: list[str]) -> tuple[str, ...]:
     return tuple(map(str, directories))
 
 
+def parse_local_directories(
+    config: ConfigText, names: list[str], shared: Collection[str]
+) -> tuple[str, ...]:
+    """Return the directories without final slashes, unless one of them is on the shared disk."""
+    directories = []
+    for name in names:
+        directory = PurePosixPath(name)
+        is_path = str(directory) == EVERYWHERE or NODE_PATH_PATTERN.fullmatch(str(directory))
+        if not is_path or ".." in directory.parts:
+            raise config.make_error(
+                f"{name!r} is not an absolute path. Use a value like"
+                f" {SERVICE_EXAMPLES['local_directories']}.",
+                "local_directories",
+                name,
+            )
+        if is_inside_any(directory, shared):
+            raise config.make_error(
+                f"{directory} cannot stay on a node, because `directories` puts it on the shared"
+                " disk. Remove it from `local_directories`.",
+                "local_directories",
+                name,
+            )
+        directories.append(str(directory))
+    return tuple(dict.fromkeys(directories))
+
+
 def find_url_port(check: str) -> int | None:
     """Return the port that a check requests, or None if the check is not a valid URL."""
     if not check.lower().startswith(URL_PREFIXES) or not re.fullmatch("[!-~]+", check):
@@ -247,11 +279,15 @@ def parse_service(config: ConfigText, table: object, setting_names: Collection[s
         )
     validate_service_keys(config, table, setting_names)
     packages = parse_string_list(config, table, "packages")
+    directories = parse_directories(config, parse_string_list(config, table, "directories"))
+    local_directories = parse_string_list(config, table, "local_directories")
     return Service(
         config=config,
         packages=tuple(parse_package(config, name) for name in packages),
         units=parse_units(config, parse_string_list(config, table, "units")),
-        directories=parse_directories(config, parse_string_list(config, table, "directories")),
+        directories=directories,
+        local_directories=parse_local_directories(config, local_directories, directories),
+        names_local_directories="local_directories" in table,
         check=parse_check(config, table.get("check", "")),
         silence_seconds=parse_silence_seconds(
             config, table.get("silence_seconds", DEFAULT_SILENCE_SECONDS)

@@ -17,8 +17,8 @@ from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "5b7b536688d58d196d9ffd53b7808f76bf4dcca6b1c70de58b4bd40e03088afd",
-    CHECK_ENTRY_MODULE: "15c8c9fca554d84e8bbe06f788bd721f364a979f3bd856d3b49ec82f4b2757f5",
+    INSTALLER_ENTRY_MODULE: "fb3aadc11caa02a8f625e021f272126888d54171f53a8f65e796449eeb7ade84",
+    CHECK_ENTRY_MODULE: "1bca4fbac1b6e5852fc524187c980368915d13d84377cb698182d1afdf17023f",
 }
 """The hashes of the bundled programs, recorded here so that their test needs no Git history."""
 EXAMPLES = ("billing", "container", "mariadb", "postgresql", "sftp", "shop")
