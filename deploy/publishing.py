@@ -29,6 +29,7 @@ from deploy.release.service_stop import describe_threats_to_stop, get_service_st
 from deploy.release.site_directories import validate_files_not_deleted
 from deploy.release.version_changes import ApplicationChanges, LocalVersion, compare_applications
 from deploy.state_dir import StateDir
+from deploy.status.judging.running_cluster import RunningCluster
 from deploy.status.judging.upgrade_guard import validate_agent_upgrade
 
 
@@ -96,9 +97,10 @@ def review_change(change: ReleaseChange, now: float) -> ReleaseReview:
     """Return what a change would do, or raise `CommandError` if it must not be published."""
     site, release, folder = change.site, change.release, change.folder
     previous = change.previous.release if change.previous else None
+    cluster = RunningCluster(site, previous, folder)
     warnings = []
     if change.has_agent:
-        warnings = review_agent(site, previous, folder, may_downgrade=change.may_downgrade)
+        warnings = review_agent(cluster, may_downgrade=change.may_downgrade)
     key_file = StateDir(folder or Path()).key_file
     validate_files_not_deleted(site, folder, release, change.code, change.files)
     if previous and previous.application and not release.application:
@@ -113,18 +115,12 @@ def review_change(change: ReleaseChange, now: float) -> ReleaseReview:
     )
 
 
-def review_agent(
-    site: ReleaseSite | None,
-    previous: Release | None,
-    folder: Path | None,
-    *,
-    may_downgrade: bool = False,
-) -> list[str]:
+def review_agent(cluster: RunningCluster, *, may_downgrade: bool = False) -> list[str]:
     """Return warnings about giving a cluster this installation's agent, or raise `CommandError`.
 
-    A command that changes other things before it publishes must also call this first. `site` is
-    None if it cannot be read.
+    A command that changes other things before it publishes must also call this first.
     """
+    site, previous = cluster.site, cluster.release
     if (
         not may_downgrade
         and site
@@ -136,7 +132,7 @@ def review_agent(
             f" installation, which is version {__version__}. {UPDATE_TOOL_HINT} To go back to this"
             " version on purpose, run `publish` with --downgrade."
         )
-    return validate_agent_upgrade(site, previous, folder)
+    return validate_agent_upgrade(cluster)
 
 
 def describe_lost_standbys(previous: Release | None, release: Release) -> Iterator[str]:

@@ -28,8 +28,8 @@ from deploy.release.publish import read_unverified_release
 from deploy.release.signing import RECOVER_HINT, compute_key_fingerprint, read_public_key
 from deploy.state_dir import StateDir
 from deploy.status.judging.heartbeat_size import validate_room_for_key
+from deploy.status.judging.running_cluster import fetch_known_nodes
 from deploy.status.judging.upgrade_guard import (
-    fetch_known_nodes,
     validate_published_agent,
     validate_running_agents,
 )

@@ -95,6 +95,7 @@ from deploy.release.signing import (
 )
 from deploy.release.version_changes import LocalVersion
 from deploy.status.judging.cluster_view import poll_cluster_views
+from deploy.status.judging.running_cluster import RunningCluster
 from deploy.status.reading.fetch import load_cluster_endpoints
 from deploy.util.checkout import CHECKOUT_DIR, DEFAULT_NODES_FILE
 from deploy.util.files import format_json
@@ -280,7 +281,7 @@ def bring_up_lab(lab: Lab) -> None:
     """Create any missing images, network, services and nodes of the lab, and wait for the boot."""
     if not (lab.bare or lab.commit):  # `lab up` publishes no agent to these.
         site = DirectorySite(cloud_services.LAB_SITE_DIR)
-        review_agent(site, read_unverified_release(site), LAB_STATE_DIR)
+        review_agent(RunningCluster(site, read_unverified_release(site), LAB_STATE_DIR))
     network.validate_addresses_unused(lab.plan)
     ensure_boot_images(lab.suite, machines=bool(lab.machines))
     mount_lab_memory()

@@ -6,7 +6,6 @@ node that answers shows which agent it really runs.
 
 from collections.abc import Sequence
 from hashlib import sha256
-from pathlib import Path
 
 from agent.config.release import MAX_AGENT_BYTES, Release
 from deploy import CommandError
@@ -19,29 +18,24 @@ from deploy.release.supported_versions import (
 )
 from deploy.status.explaining.hints import format_name_list
 from deploy.status.explaining.old_agents import list_nodes_with_old_agent
-from deploy.status.judging.cluster_view import fetch_cluster_view
-from deploy.status.reading.fetch import load_cluster_endpoints
+from deploy.status.judging.running_cluster import RunningCluster
 from deploy.status.reading.node_view import NodeView
-from deploy.status.reading.port_probe import omit_port_test
 
 
-def validate_agent_upgrade(
-    site: ReleaseSite | None, release: Release | None, state_dir: Path | None
-) -> list[str]:
+def validate_agent_upgrade(cluster: RunningCluster) -> list[str]:
     """Raise `CommandError` if this command's agent would replace an unsupported one.
 
     Otherwise return a warning about the nodes that could not be checked, if there are any.
-    `release` is the cluster's latest, and `site` is None if it cannot be read.
     """
+    site, release = cluster.site, cluster.release
     if release and release.agent_file.sha256 == sha256(build_agent()).hexdigest():
         return []
     if site:
         validate_published_agent(site, release)
     if not release:
         return []
-    nodes = fetch_known_nodes(state_dir)
-    validate_running_agents(nodes)
-    checked = {node.node for node in nodes if node.version}
+    validate_running_agents(cluster.nodes)
+    checked = {node.node for node in cluster.nodes if node.version}
     unchecked = [name for name in release.nodes if name not in checked]
     if not unchecked:
         return []
@@ -76,17 +70,6 @@ def read_published_agent(site: ReleaseSite, release: Release | None) -> bytes | 
     digest = release.agent_file.sha256
     file = site.read(get_agent_path(digest), MAX_AGENT_BYTES)
     return file.data if file and sha256(file.data).hexdigest() == digest else None
-
-
-def fetch_known_nodes(state_dir: Path | None) -> Sequence[NodeView]:
-    """Return the status of the nodes, or nothing if this computer does not know their addresses."""
-    if state_dir is None:
-        return ()
-    try:
-        cluster = load_cluster_endpoints(state_dir)
-    except CommandError:
-        return ()
-    return fetch_cluster_view(omit_port_test(cluster)).nodes
 
 
 def make_refusal(agent: str) -> CommandError:
