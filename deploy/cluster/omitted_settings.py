@@ -18,7 +18,8 @@ HIDDEN_WEBHOOK = "a webhook"
 
 MISSING_SERVICE_ADVICE = (
     "The cluster has a service, but the settings have neither [service] nor `setup`. Use the file"
-    " that describes the service. To remove the service from the cluster, write setup = [] instead."
+    " that describes the service. To remove the service from the cluster, write setup = [] instead,"
+    " and delete `secrets`."
 )
 REMOVED_SERVICE_NOTICE = (
     "The cluster's releases no longer contain your service, and a new node will not get it. The"

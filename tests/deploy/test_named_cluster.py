@@ -597,3 +597,21 @@ def test_directory_of_other_vms_gets_no_release(run, joined):
     run("publish --to production --nodes-info others.json --cluster ledger")
     drain(joined)
     assert read_release(joined.default_site_dir).nodes == NODES
+
+
+def test_first_release_does_not_undo_an_option_of_user_data(run, run_cli, boot):
+    boot("--pause-seconds 12")
+    for line in ("user-data db-b", "publish --to www"):
+        code, _, error = run_cli(*line.split())
+        assert code == 2
+        assert_names(error, "pause_seconds = 12")
+    Path("cluster.toml").write_text(f"pause_seconds = 12\n{SETTINGS}")
+    run("publish --to www")
+    assert read_release().settings.pause_seconds == 12
+
+
+def test_first_release_without_a_file_keeps_an_option_of_user_data(run, boot):
+    Path("cluster.toml").unlink()
+    boot(f"--name ledger --pause-seconds 12 --bootstrap-url {WEB_SITE}/bootstrap")
+    run("publish --to www --cluster ledger")
+    assert read_release().settings.pause_seconds == 12

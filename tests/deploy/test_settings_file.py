@@ -24,11 +24,12 @@ def test_file_without_settings_is_refused(run_cli, tmp_path, command, content):
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
-def test_file_that_notepad_has_named_is_refused(run_cli, tmp_path, command):
-    (tmp_path / "cluster.toml.txt").write_text('name = "shop"\n')
+@pytest.mark.parametrize("name", ["cluster.toml.txt", "Cluster.toml", "CLUSTER.TOML.TXT"])
+def test_file_that_was_named_on_windows_is_refused(run_cli, tmp_path, command, name):
+    (tmp_path / name).write_text('name = "shop"\n')
     code, _, output = run_cli(*command)
     assert code == 2
-    assert_names(output, "cluster.toml.txt")
+    assert_names(output, name)
 
 
 def test_misnamed_copy_beside_the_real_file_is_ignored(run_cli, tmp_path):

@@ -74,8 +74,8 @@ That also happens if you delete the line of an Azure setting that only a colleag
 
 The lab instead keeps the values that you gave as options of `lab up`. Some lines are required:
 
-- A setting that only a new cluster can change must stay in the file, unless it has its default. So
-  must `disk_gib` and `web_site`.
+- A setting that only a new cluster can change must stay in the file, unless it has its default. On
+  Azure, so must `disk_gib` and `web_site`.
 - On Azure, a public cluster with a service, or with another port than 80, needs `http_from`. The
   example range that `init` writes is refused for a new cluster.
 - `azure template` cannot read a running cluster, so it needs `image`, `http_from` and

@@ -31,6 +31,8 @@ def review_omitted_settings(
         refuse_omitted_settings(settings, {}, has_service=has_service)
         return replace(settings, **find_omitted_differences(settings, fixed))
     published = read_published_settings(release, settings, state.key_file if state else None)
+    if state and not release:
+        published = state.read_node_options()
     deleted = list_deleted_settings(release.file_settings if release else (), settings)
     kept = {name: value for name, value in published.items() if name not in deleted}
     missing = find_omitted_differences(settings, kept | fixed)
@@ -39,6 +41,15 @@ def review_omitted_settings(
         settings, missing | unverified, has_service=has_service, unverified=unverified
     )
     return settings
+
+
+def review_first_settings(settings: Settings, state: StateDir | None) -> Settings:
+    """Return the settings for a first release, which must not undo an option of `user-data`."""
+    if not state:
+        return settings
+    if settings.file:
+        return review_omitted_settings(settings, None, state.path)
+    return replace(settings, **state.read_node_options())
 
 
 def validate_planned_settings(settings: Settings, state: StateDir) -> None:

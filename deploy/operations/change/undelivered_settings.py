@@ -27,7 +27,7 @@ FIXED_ON_ANY_VMS = ("nodes", "cluster_port")
 """The settings that the nodes themselves have, and that a cluster can never change."""
 
 OWN_VMS_REMEDY = (
-    "The cluster runs on VMs that you created, so apply the setting with your own tools."
+    "The cluster runs on VMs that you created, so only your own tools could change that."
 )
 NEW_VMS_REMEDY = "Only a VM that `azure up` creates gets the new value."
 DISK_REMEDY = "No command resizes or removes the shared disk. See docs/disk.md."

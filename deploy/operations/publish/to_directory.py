@@ -12,6 +12,7 @@ from deploy import LAB_STATE_DIR, CommandError
 from deploy.cluster.settings import SETTINGS_FILE, Settings
 from deploy.operations.change.apply_release import OperatorSession, announce_and_publish
 from deploy.operations.change.exports import open_served_directories
+from deploy.operations.change.omitted_settings import review_first_settings
 from deploy.operations.change.undelivered_settings import (
     review_undelivered_settings,
 )
@@ -146,7 +147,7 @@ def prepare_release(
             ) from error
         release = prepare_agent_update(session, previous.release, state, options)
         return release, replace(cluster.settings, name=name)
-    settings = name_new_cluster(cluster, options)
+    settings = review_first_settings(name_new_cluster(cluster, options), state)
     nodes = cluster.find_nodes(options.nodes_info, is_published=True)
     if not options.nodes_info:
         cluster.validate_nodes_file_is_applied(nodes)
