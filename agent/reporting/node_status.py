@@ -8,6 +8,7 @@ from typing import Annotated, Any, NamedTuple
 from agent.application.failed_setup import FailedSetup
 from agent.config.service_stop import ServiceStop
 from agent.config.settings import AgentSettings
+from agent.data.unlisted import UnlistedData
 from agent.packages.version_hashes import VersionHashes
 from agent.util.json_codec import (
     OMIT_IF_DEFAULT,
@@ -26,7 +27,9 @@ OCCASIONAL_STATUS_KEYS = (
     "jobs",
     "killed_stop",
     "passed_over",
+    "setup_unlisted",
     "stop",
+    "unlisted_data",
     "updates",
     "updates_on_trial",
 )
@@ -160,6 +163,8 @@ class NodeStatus:
     check_failure: Annotated[str | None, "check_failure", OMIT_IF_DEFAULT] = None
     # The usage of the shared disk, if this node has mounted it.
     disk_used_percent: Annotated[float | None, "disk_used_percent"] = None
+    # What the service has left on this node's own disk, outside the installed version's two lists.
+    unlisted_data: Annotated[UnlistedData | None, "unlisted_data", OMIT_IF_DEFAULT] = None
 
     # ---- Warnings
 
@@ -189,6 +194,8 @@ class NodeStatus:
     application: Annotated[str | None, "application"] = None
     installation_problem: Annotated[str | None, "setup"] = None  # Why it is not installed yet.
     failed_setup: Annotated[FailedSetup | None, "failed_setup", OMIT_IF_DEFAULT] = None
+    # The directories for which the installer has refused the version in `failed_setup`.
+    setup_unlisted: Annotated[UnlistedData | None, "setup_unlisted", OMIT_IF_DEFAULT] = None
     # The progress of a new version on this node.
     rollout_message: Annotated[str | None, "application_due"] = None
     # The node that has installed a new version, and is to take over in order to try it.

@@ -1,0 +1,91 @@
+"""Describe the places that cluster.toml does not list, and word the lines that would list them."""
+
+import json
+from collections.abc import Iterable, Iterator
+from pathlib import PurePosixPath
+from typing import Annotated, NamedTuple
+
+from agent.disk.listed_places import is_inside_any
+
+EVIDENCE_TEXTS = {
+    "declared": "a unit names it in StateDirectory= or ReadWritePaths=",
+    "packaged": "the package of a server keeps its state there",
+    "owned": "it belongs to an account of the service",
+    "writable": "every account may write to it",
+    "volume": "a container has it as a volume",
+    "written": "the service has written to it",
+}
+
+
+class UnlistedPlace(NamedTuple):
+    """A directory on a node's own disk. This is published, so it names no file."""
+
+    path: Annotated[str, "path"]
+    evidence: Annotated[str, "evidence"]  # This is a key of `EVIDENCE_TEXTS`.
+    can_be_shared: Annotated[bool, "shareable"] = True
+
+
+class UnlistedData(NamedTuple):
+    """The places that a search has found, and the two lists that lack them."""
+
+    places: Annotated[tuple[UnlistedPlace, ...], "places"] = ()
+    directories: Annotated[tuple[str, ...], "directories"] = ()
+    local_directories: Annotated[tuple[str, ...], "local_directories"] = ()
+    has_shared_disk: Annotated[bool, "has_disk"] = True
+    # This is False if the search has run out of time, or has found too many places to name.
+    is_complete: Annotated[bool, "complete"] = True
+
+    @property
+    def paths(self) -> list[str]:
+        """The path of each place."""
+        return [place.path for place in self.places]
+
+    def compare_with(
+        self, directories: Iterable[str], local_directories: Iterable[str]
+    ) -> "UnlistedData":
+        """Return the result for other lists, without the places that those cover."""
+        data = self._replace(
+            directories=tuple(directories), local_directories=tuple(local_directories)
+        )
+        listed = (*data.directories, *data.local_directories)
+        places = [
+            each for each in self.places if not is_inside_any(PurePosixPath(each.path), listed)
+        ]
+        return data._replace(places=tuple(places))
+
+
+def format_lines_to_paste(data: UnlistedData) -> list[str]:
+    """Return the lines of `[service]` that list all places, in `directories` if that can be."""
+    shared = [place.path for place in data.places if place.can_be_shared]
+    local = [place.path for place in data.places if not place.can_be_shared]
+
+    def extend(listed: Iterable[str], additions: list[str]) -> str:
+        # Nothing may be listed inside a shared directory.
+        kept = [name for name in listed if not is_inside_any(PurePosixPath(name), shared)]
+        return json.dumps([*kept, *additions])
+
+    return [
+        f"directories = {extend(data.directories, shared)}",
+        f"local_directories = {extend(data.local_directories, local)}",
+    ]
+
+
+def explain_unlisted_data(data: UnlistedData) -> Iterator[str]:
+    """Yield the lines that name each place, and say what to write into cluster.toml."""
+    yield "A failover would leave these directories behind:"
+    for place in data.places:
+        yield f"  {place.path} ({EVIDENCE_TEXTS.get(place.evidence, place.evidence)})"
+    yield "Set these lines in the [service] table of cluster.toml:"
+    yield from (f"  {line}" for line in format_lines_to_paste(data))
+    for place in data.places:
+        if not place.can_be_shared:
+            yield (
+                f"{place.path} cannot be on the shared disk. If it holds data, make the service"
+                " keep that data in one of `directories`."
+            )
+    if any(place.can_be_shared for place in data.places):
+        yield "If a directory's content may stay behind, move its entry to `local_directories`."
+        if not data.has_shared_disk:
+            yield "`directories` also needs a shared disk. Set its size above [service]:"
+            yield "  disk_gib = 64"
+            yield "For a running cluster, see docs/disk.md#add-the-disk-to-an-existing-cluster."
