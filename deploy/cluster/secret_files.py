@@ -1,17 +1,18 @@
 """Reads and validates the files of the `secrets` setting.
 
 Their content travels only inside a release, encrypted (deploy/release/application_files.py). The
-setup files, which may be public, get just a list of the names.
+setup files, which every user on a node can read, get just a list of the names.
 """
 
-import codecs
+import json
 import re
 from collections.abc import Iterable, Mapping
 
 from agent.config.installed_secrets import SECRET_NAMES_FILE
 from deploy import CommandError
 from deploy.cluster.setup_files import SetupFiles, convert_windows_script
-from deploy.util.files import UTF16_BOMS, expand_user_path
+from deploy.util.files import expand_user_path
+from deploy.util.text import CONTROL_PATTERN, FOREIGN_BYTE_PATTERN, decode_text, describe_encoding
 
 SecretFiles = Mapping[str, bytes]
 """The content of each secret by file name."""
@@ -19,9 +20,6 @@ SecretFiles = Mapping[str, bytes]
 SECRET_NAME_PATTERN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._@+-]{0,99}")
 MAX_SECRETS_BYTES = 24 << 10
 """The limit for all secrets together. Encoded, they then take 44 KB of a release's 64 KB."""
-
-CONTROL_BYTE_PATTERN = re.compile(rb"[\x00-\x08\x0e-\x1f\x7f]")
-"""Matches a byte that no text has, whether it is in UTF-8 or in one of Windows' code pages."""
 
 
 def read_secret_files(paths: Iterable[str]) -> dict[str, bytes | None]:
@@ -72,36 +70,33 @@ def read_present_secrets(paths: Iterable[str]) -> SecretFiles:
 
 def find_secret_encoding_problem(content: bytes) -> str:
     """Return what a Windows editor may have added to a text secret, or "" for any other content."""
-    has_alternating_zeros = set(content[1::2]) == {0}
-    if content.startswith(UTF16_BOMS) and is_text(content, "utf-16"):
-        return "is encoded as UTF-16"
-    if has_alternating_zeros and is_text(content, "utf-16-le"):
-        return "is encoded as UTF-16"
-    if is_text(content, "utf-8-sig"):
-        if content.startswith(codecs.BOM_UTF8):
-            return "begins with a byte-order mark"
-        if content.endswith(b"\r\n"):
-            return "ends with a Windows line ending (CR LF)"
-    if b"\r\n" in content and not CONTROL_BYTE_PATTERN.search(content) and not is_pem(content):
+    text = decode_text(content)
+    if text is None or CONTROL_PATTERN.search(text):
+        return ""
+    encoding = json.detect_encoding(content)
+    if encoding != "utf-8":
+        is_printable = "".join(FOREIGN_BYTE_PATTERN.sub("", text).split()).isprintable()
+        return describe_encoding(encoding) if is_printable else ""
+    if "\r\n" in text and not is_pem(text) and not is_json_object(text):
         return "has Windows line endings (CR LF)"
     return ""
 
 
-def is_pem(content: bytes) -> bool:
+def is_pem(text: str) -> bool:
     """Return whether a file is in the PEM format, whose readers accept any line ending.
 
     A private key of OpenSSH looks the same, but OpenSSH refuses it with CR LF.
     """
-    before, marker, after = content.partition(b"-----BEGIN ")
-    begins_line = not before or before.endswith(b"\n")
-    return bool(marker) and begins_line and not after.startswith(b"OPENSSH")
+    before, marker, after = text.partition("-----BEGIN ")
+    begins_line = not before or before.endswith("\n")
+    return bool(marker) and begins_line and not after.startswith("OPENSSH")
 
 
-def is_text(content: bytes, encoding: str) -> bool:
-    """Return whether the bytes are printable characters and white space in this encoding."""
+def is_json_object(text: str) -> bool:
+    """Return whether a file is a JSON object, in which a line ending is never part of a value."""
     try:
-        return "".join(content.decode(encoding).split()).isprintable()
-    except UnicodeDecodeError:
+        return isinstance(json.loads(text), dict)
+    except (ValueError, RecursionError):
         return False
 
 

@@ -4,7 +4,6 @@ Every node gets the files and runs the first one once. They are embedded in the 
 if they fit. Otherwise nodes download them from the release site and verify their SHA-256.
 """
 
-import codecs
 import functools
 import gzip
 import os
@@ -12,15 +11,21 @@ import re
 import zlib
 from base64 import b64encode
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from hashlib import sha256
+from json import detect_encoding
 from typing import Any
 
 from agent.installer.description import INSTALLER_NAME
 from agent.installer.parts import PART_BYTES
 from agent.util.files import EXECUTABLE_PREFIXES
 from deploy import CommandError
-from deploy.util.files import UTF16_BOMS, expand_user_path
+from deploy.util.files import expand_user_path
+from deploy.util.text import (
+    MARKED_WIDE_ENCODINGS,
+    convert_windows_text,
+    describe_encoding,
+    is_script,
+)
 
 SetupFiles = Mapping[str, bytes]
 """The content of each setup file by file name. The first file is the one to run."""
@@ -86,10 +91,9 @@ def read_setup_files(
 
 def find_script_encoding_error(content: bytes) -> str | None:
     """Return why a script's encoding or line endings keep it from running on Linux, or None."""
-    if content.startswith(UTF16_BOMS):
-        return "the file is encoded as UTF-16"
-    if content.startswith(codecs.BOM_UTF8 + b"#!"):
-        return "the file begins with a byte-order mark"
+    encoding = detect_encoding(content)
+    if encoding in MARKED_WIDE_ENCODINGS or (encoding != "utf-8" and is_script(content)):
+        return f"the file {describe_encoding(encoding)}"
     if re.match(rb"#![^\n\r]*\r", content):
         return "the file has Windows line endings"
     return None
@@ -100,17 +104,9 @@ def convert_windows_script(content: bytes) -> bytes:
 
     Any other file keeps its bytes, because they determine the version of the service.
     """
-    if not find_script_encoding_error(content):
-        return content
-    script = content
-    if content.startswith(UTF16_BOMS):
-        with suppress(UnicodeDecodeError):
-            script = content.decode("utf-16").encode()
-    script = script.removeprefix(codecs.BOM_UTF8)
-    # A self-extracting script ends with an archive, which the conversion would damage.
-    if not script.startswith(b"#!") or b"\0" in script:
-        return content
-    return script.replace(b"\r\n", b"\n")
+    if is_script(content) and find_script_encoding_error(content):
+        return convert_windows_text(content)
+    return content
 
 
 @functools.cache

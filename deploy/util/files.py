@@ -1,6 +1,5 @@
 """File helpers: atomic writes with modes that ignore the umask, checked reads, and locks."""
 
-import codecs
 import json
 import os
 import sys
@@ -11,10 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from deploy import CommandError
+from deploy.util.text import FOREIGN_BYTE_PATTERN, convert_line_endings, decode_text
 
 STAGED_SUFFIX = ".staged"  # This tells the remains of a killed command from a file such as `.env`.
-UTF16_BOMS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-"""The byte order marks with which editors begin a UTF-16 file."""
 
 MAX_TEXT_FILE_BYTES = 1 << 20
 """No settings, nodes or key file is this large, so a larger file was named by mistake."""
@@ -70,7 +68,7 @@ def format_json(content: object) -> str:
 
 
 def read_text_file(path: Path) -> str:
-    """Read a user's text file as UTF-8, or as UTF-16 if it begins with that byte order mark.
+    """Read a user's text file in UTF-8 or UTF-16, and return it with Unix line endings.
 
     PowerShell writes UTF-16. Raise `CommandError` if the file is unreadable, too large or not text.
     """
@@ -83,14 +81,10 @@ def read_text_file(path: Path) -> str:
         raise CommandError(
             f"The file {path} is larger than the limit of {MAX_TEXT_FILE_BYTES >> 20} MB."
         )
-    encoding = "utf-16" if content.startswith(UTF16_BOMS) else "utf-8-sig"
-    try:
-        text = content.decode(encoding)
-    except UnicodeDecodeError:
-        text = None
-    if text is None or "\0" in text:
+    text = decode_text(content)
+    if text is None or FOREIGN_BYTE_PATTERN.search(text):
         raise CommandError(f"{path} is not a UTF-8 text file. Save the file with UTF-8 encoding.")
-    return text
+    return convert_line_endings(text)
 
 
 def read_json_object(path: Path) -> dict[str, Any]:

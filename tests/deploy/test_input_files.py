@@ -1,6 +1,7 @@
 """Test input files with unusual encodings, types and sizes."""
 
 import json
+import random
 
 import pytest
 
@@ -9,9 +10,10 @@ from deploy.__main__ import MAX_LINE_CHARS, truncate_line
 from deploy.cloud_init import render_user_data
 from deploy.cluster.nodes_info import read_nodes_info
 from deploy.cluster.plan import build_plan
-from deploy.cluster.secret_files import add_secret_names
+from deploy.cluster.secret_files import add_secret_names, find_secret_encoding_problem
 from deploy.cluster.settings import Settings, read_cluster_toml
 from deploy.cluster.setup_files import read_setup_files
+from deploy.release.service_files import convert_to_unix_text
 from deploy.release.signing import read_public_key, sign_data
 from deploy.util.files import write_atomically
 from tests.conftest import CHECKOUT
@@ -22,11 +24,12 @@ NODES = (CHECKOUT / "nodes_info.json").read_text()
 ENCODINGS = {
     "with a byte-order mark": "utf-8-sig",
     "by PowerShell": "utf-16",
+    "as UTF-16 without a mark": "utf-16-le",
 }
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS.values(), ids=ENCODINGS)
-def test_input_files_with_byte_order_mark_are_decoded(tmp_path, encoding):
+def test_input_files_from_windows_are_decoded(tmp_path, encoding):
     config = tmp_path / "cluster.toml"
     nodes = tmp_path / "nodes_info.json"
     config.write_text('name = "café"\r\nnodes = 5\r\n', encoding=encoding)
@@ -60,12 +63,89 @@ SCRIPT = "#!/bin/sh\necho café\n"
 
 @pytest.mark.parametrize(
     ("encoding", "encoding_on_node"),
-    [("utf-8", "utf-8"), ("utf-8-sig", "utf-8"), ("utf-16", "utf-8"), ("cp1252", "cp1252")],
+    [
+        *((name, "utf-8") for name in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be")),
+        ("cp1252", "cp1252"),
+    ],
 )
-def test_setup_script_from_windows_editor_equals_one_with_lf(tmp_path, encoding, encoding_on_node):
+def test_script_from_windows_editor_equals_one_with_lf(tmp_path, encoding, encoding_on_node):
     script = tmp_path / "setup.sh"
     script.write_text(SCRIPT, encoding=encoding, newline="\r\n")
     assert read_setup_files([str(script)]) == {"setup.sh": SCRIPT.encode(encoding_on_node)}
+    for target in ("/opt/app/run", "/etc/app/run"):
+        assert convert_to_unix_text(script.read_bytes(), target) == SCRIPT.encode(encoding_on_node)
+
+
+def test_configuration_in_a_windows_code_page_gets_unix_line_endings():
+    content = "# für\r\nPORT=80\r\n".encode("cp1252")
+    assert convert_to_unix_text(content, "/etc/default/app") == content.replace(b"\r", b"")
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        b"#!/bin/sh\nprintf 'a lone \r stays'\n",
+        "#!/bin/sh\n# für\ncat <<END\nHELO\r\nEND\n".encode("cp1252"),
+        b"#!/bin/sh\nexit 0\n\x1f\x8b\0\r\n",
+        b"\xff\xfe\x41",
+        b"\x91\x03\xa7\r\n\xe2",
+    ],
+)
+def test_file_that_works_on_linux_keeps_its_bytes_in_etc(content):
+    assert convert_to_unix_text(content, "/etc/app/file") == content
+
+
+@pytest.mark.parametrize("start", [b"", b"\0", b"k\0", b"\x90\x01\r\n"])
+def test_random_key_is_not_taken_for_text(start):
+    for seed in range(2000):
+        key = start + random.Random(seed).randbytes(32 - len(start))
+        assert convert_to_unix_text(key, "/etc/munge/munge.key") == key
+        assert find_secret_encoding_problem(key) == ""
+
+
+SYNTAX_ERRORS = [
+    (r'ssh_key = "C:\Users\anna\id.pub"', "backslash"),
+    (r'ssh_key = "D:\keys\id.pub"', "backslash"),
+    (r'setup = ["scripts\"]', "backslash"),
+    ("name = \u201cshop\u201d", "U+201C"),
+    ('name = "shop\u201d', "U+201D"),
+    ('name\u00a0= "shop"', "no-break space"),
+    ("```toml", "U+0060"),
+    ("public_ips = True", "lower case"),
+    ('tags = { team = "Büro" owner = "Ann" }', "TOML"),
+]
+
+
+@pytest.mark.parametrize("ending", ["\r\nnodes = 3\r\n", ""])
+@pytest.mark.parametrize(("line", "cause"), SYNTAX_ERRORS)
+def test_syntax_error_shows_its_line_and_its_cause(tmp_path, line, cause, ending):
+    config = tmp_path / "cluster.toml"
+    config.write_bytes(f"# A comment\r\n{line}{ending}".encode())
+    with pytest.raises(CommandError) as refused:
+        read_cluster_toml(config)
+    message = str(refused.value)
+    assert f"{config}, line 2" in message
+    assert f"\n    {line}" in message
+    assert cause in message
+    assert ("unusual" in message) == cause.startswith(("U+", "no-break"))
+
+
+def test_syntax_error_hides_the_url_of_the_webhook(tmp_path):
+    config = tmp_path / "cluster.toml"
+    config.write_text("notify = https://hooks.example.com/made-up-token\n")
+    with raises_naming(CommandError, "notify") as refused:
+        read_cluster_toml(config)
+    assert "made-up-token" not in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    "text", [r'secrets = ["keys\tls.key"]', 'service.files = { "/opt/a" = "keys\\tls.key" }']
+)
+def test_backslash_that_is_a_valid_escape_is_named_too(tmp_path, text):
+    config = tmp_path / "cluster.toml"
+    config.write_text(text)
+    with raises_naming(CommandError, r"keys\tls.key", "backslash"):
+        read_cluster_toml(config)
 
 
 @pytest.mark.parametrize(

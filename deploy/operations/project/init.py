@@ -136,7 +136,7 @@ def build_example_files(example: str | None) -> dict[str, NewFile]:
     directory = EXAMPLES_DIR / example
     files = {}
     for path in sorted(filter(is_example_file, directory.iterdir())):
-        text = adapt_to_system(read_text_file(path).replace("\r\n", "\n"), system)
+        text = adapt_to_system(read_text_file(path), system)
         if path.suffix == ".md":
             text = replace_manual_links(text, example)
         files[path.name] = NewFile(text.encode())
