@@ -21,6 +21,7 @@ from deploy.release.application import build_application_files
 from deploy.release.publish import load_cached_release
 from deploy.release.published_secrets import review_secrets
 from deploy.state_dir import apply_saved_region, get_state_dir
+from deploy.status.judging.running_cluster import RunningCluster
 
 
 @click.command("plan")
@@ -46,7 +47,8 @@ def plan_command(
     state = get_state_dir(settings.name)
     validate_planned_settings(settings, state)
     release = load_cached_release(state.path) if settings.secrets else None
-    for message in review_secrets(settings, release, state.key_file):
+    running = RunningCluster(None, release, state.path)
+    for message in review_secrets(settings, release, state.key_file, running):
         click.echo(message, err=True)
     # A `check` that was written for the lab may name the lab's load balancer.
     addresses = [get_balancer_address(state.read_endpoints_or_empty()), LOAD_BALANCER_IP]

@@ -6,34 +6,67 @@ operators have none. No message shows a secret or a digest of one.
 
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Protocol
 
-from agent.config.release import Release
+from agent.config.release import Application, Release
 from deploy import CommandError
 from deploy.cluster.secret_files import find_secret_encoding_problem, read_secret_files
 from deploy.cluster.settings import Settings
-from deploy.release.application_files import decrypt_secrets
+from deploy.cluster.setup_files import SetupFiles, format_checksums
+from deploy.release.application_files import decrypt_checksums, decrypt_secrets
 from deploy.release.signing import RECOVER_HINT
 
 
-def load_secrets(paths: Iterable[str], release: Release | None, key_file: Path) -> dict[str, bytes]:
+class ServingCluster(Protocol):
+    """Knows the version that serves, which is not the latest one after a failed rollout."""
+
+    @property
+    def proven_version(self) -> str | None:
+        """The last version that has passed its trial, or None if no node reports one."""
+
+    @property
+    def serving_application(self) -> Application | None:
+        """The release entry of that version, or the latest one if that cannot be found."""
+
+
+class UnpublishedSecretError(CommandError):
+    """Raised if a secret has neither a file nor a published value."""
+
+
+def load_secrets(
+    paths: Iterable[str],
+    release: Release | None,
+    key_file: Path,
+    cluster: ServingCluster | None = None,
+    setup: SetupFiles | None = None,
+) -> dict[str, bytes]:
     """Return the secrets by name, taking each one whose file is missing from `release`.
 
-    Raise `CommandError` if such a secret was never published, or cannot be decrypted.
+    The version that serves supplies those that `release` has dropped, and all of them if the files
+    `setup` go back to that version. Raise `CommandError` if such a secret was never published, or
+    cannot be decrypted.
     """
     local = read_secret_files(paths)
     secrets = {name: content for name, content in local.items() if content is not None}
     missing = [name for name in local if name not in secrets]
     if not missing:
         return secrets
-    published = decrypt_secrets(release.application if release else None, key_file)
+    latest = release.application if release else None
+    published = decrypt_secrets(latest, key_file)
     if published is None:
         raise CommandError(
             f"The secret file {missing[0]} does not exist, and the published secret cannot be kept"
             f" because {key_file} does not decrypt it. {RECOVER_HINT}"
         )
+    has_new_files = setup is not None and not has_files(latest, setup, key_file)
+    if cluster and (has_new_files or not published.keys() >= set(missing)):
+        serving = cluster.serving_application
+        serving_secrets = decrypt_secrets(serving, key_file) or {}
+        is_revert = has_new_files and has_files(serving, setup or {}, key_file)
+        published = published | serving_secrets if is_revert else serving_secrets | published
     for name in missing:
         if name not in published:
-            raise CommandError(
+            raise UnpublishedSecretError(
                 f"The secret file {name} does not exist, and no secret of that name is published."
                 " Create a file that contains the secret, or correct the `secrets` setting."
             )
@@ -41,12 +74,29 @@ def load_secrets(paths: Iterable[str], release: Release | None, key_file: Path) 
     return secrets
 
 
-def review_secrets(settings: Settings, release: Release | None, key_file: Path) -> list[str]:
+def has_files(application: Application | None, setup: SetupFiles, key_file: Path) -> bool:
+    """Return whether a published version consists of exactly these files."""
+    return decrypt_checksums(application, key_file)[1] == format_checksums(setup)
+
+
+def is_serving_version_unread(cluster: ServingCluster) -> bool:
+    """Return whether the nodes serve a version whose release is not at hand, as in `plan`."""
+    serving = cluster.serving_application
+    return cluster.proven_version not in (None, serving.version if serving else None)
+
+
+def review_secrets(
+    settings: Settings, release: Release | None, key_file: Path, cluster: ServingCluster
+) -> list[str]:
     """Return messages on missing and oddly encoded secrets.
 
-    Raise `CommandError` as `load_secrets` does.
+    Raise `CommandError` as `load_secrets` does, unless the version that serves may have the secret.
     """
-    load_secrets(settings.secrets, release, key_file)
+    try:
+        load_secrets(settings.secrets, release, key_file, cluster)
+    except UnpublishedSecretError:
+        if not is_serving_version_unread(cluster):
+            raise
     messages = []
     for name, content in read_secret_files(settings.secrets).items():
         if content is None:

@@ -152,7 +152,8 @@ def resolve_lab_config(config: Path | None = None, **options: Any) -> Lab:
     if "setup" in given or "demo" in given or secrets:
         application = replace(settings, setup=given.get("setup", ()))
         overrides["setup"] = load_setup_files(application, with_demo="demo" in given)
-        for message in review_secrets(application, release, LAB_STATE_DIR / "cluster.key"):
+        running = RunningCluster(None, release, LAB_STATE_DIR if existing else None)
+        for message in review_secrets(application, release, LAB_STATE_DIR / "cluster.key", running):
             console.print(message)
     elif config and release and release.application:
         refuse_omitted_settings(settings, {}, has_service=True)
@@ -345,7 +346,8 @@ def publish_lab_release(lab: Lab) -> Release:
         release = set_agent_and_addresses(previous.release, nodes, now)
     names = settings.explicit_names & {*LIVE_SETTINGS, "notify", "setup"}
     settings = replace(settings, explicit_names=names)
-    draft = build_next_release(release, settings, lab.setup, LAB_STATE_DIR / "cluster.key")
+    running = RunningCluster(site, previous.release, LAB_STATE_DIR) if previous else None
+    draft = build_next_release(release, settings, lab.setup, LAB_STATE_DIR / "cluster.key", running)
     files = draft.encrypt_files(LAB_STATE_DIR / "cluster.key")
     version = LocalVersion(draft.setup, settings.service)
     change = ReleaseChange(

@@ -81,7 +81,7 @@ def publish_to_directory(
         if previous and state and config and not is_join:  # `join` applies such settings itself.
             for notice in review_undelivered_settings(settings, release, state, config):
                 click.echo(notice, err=True)
-        draft = apply_config_file(release, config or SETTINGS_FILE, settings, folder)
+        draft = apply_config_file(release, config or SETTINGS_FILE, settings, folder, destination)
         files = draft.encrypt_files(StateDir(folder or Path()).key_file)
         change = ReleaseChange(
             destination,

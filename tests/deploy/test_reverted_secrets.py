@@ -1,0 +1,77 @@
+"""A computer without secret files, such as a pipeline, can revert a release that has failed."""
+
+import pytest
+
+from agent.util.reason import Reason
+from tests.deploy import test_application
+from tests.deploy.support import fake_cluster
+from tests.deploy.test_secrets import (
+    SETUP,
+    decrypt_published_secrets,
+    publish_and_expect_error,
+    write_secrets,
+)
+from tests.support.messages import assert_names
+
+pytestmark = pytest.mark.slow
+
+cluster = fake_cluster.cluster
+app = test_application.app
+SERVING = {"db-password": b"the password that works"}
+FAILING_SETUP = {"setup.sh": "#!/bin/sh\nexit 1\n"}
+CORRECTED_SETUP = {"setup.sh": "#!/bin/sh\nexit 0\n"}
+
+
+def fail_release(app, secrets, setup=FAILING_SETUP):
+    """Publish a good version and a failing one, delete all secret files, and return the former."""
+    write_secrets(app, SERVING)
+    app.publish()
+    serving = app.application.version
+    write_secrets(app, secrets, setup)
+    app.publish("--no-wait")
+    failed = app.application.version
+
+    def get_status(name):
+        if app.application.version != failed:
+            return app.get_node_status(name)
+        due = Reason("application_failed", "it failed", node="node2", version=failed)
+        return {"application": serving, "application_due": due}
+
+    app.cluster.extra_status = get_status
+    for name in {*SERVING, *secrets}:
+        (app.folder / name).unlink()
+    return serving
+
+
+@pytest.mark.parametrize(
+    "secrets", [{}, {"renamed": b"new"}, {"db-password": b"new"}], ids=["drop", "rename", "change"]
+)
+def test_revert_is_the_version_that_serves(app, secrets):
+    serving = fail_release(app, secrets)
+    write_secrets(app, {"db-password": None})
+    app.publish()
+    assert decrypt_published_secrets(app) == SERVING
+    assert app.application.version == serving
+
+
+def test_correction_finds_the_secrets_of_both_versions(app):
+    fail_release(app, {"token": b"new"})
+    write_secrets(app, {"db-password": None, "token": None}, CORRECTED_SETUP)
+    app.publish()
+    assert decrypt_published_secrets(app) == SERVING | {"token": b"new"}
+
+
+@pytest.mark.parametrize(
+    ("failing", "next_setup", "code"), [(FAILING_SETUP, CORRECTED_SETUP, 0), (SETUP, SETUP, 1)]
+)
+def test_correction_and_retry_keep_a_changed_password(app, failing, next_setup, code):
+    fail_release(app, {"db-password": b"new"}, failing)
+    write_secrets(app, {"db-password": None}, next_setup)
+    app.publish(code=code)
+    assert decrypt_published_secrets(app) == {"db-password": b"new"}
+
+
+def test_secret_that_neither_version_has_is_refused(app):
+    fail_release(app, {"renamed": b"new"})
+    write_secrets(app, {"misspelled": None})
+    assert_names(publish_and_expect_error(app), "misspelled")
