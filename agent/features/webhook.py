@@ -20,6 +20,14 @@ DISCORD_URL_PATTERN = re.compile(
 """This does not match a URL that ends with /slack, where Discord accepts Slack's format."""
 DISCORD_MAX_CHARS = 2000
 
+SLACK_URL_PATTERN = re.compile(r"https://hooks\.slack(-gov)?\.com[:/]")
+SLACK_ESCAPES = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;"})
+"""Slack reads mentions and links between angle brackets, and decodes only these three entities."""
+
+CHAT_MENTION_PATTERN = re.compile(r"(?i)<(?=[!@])|@(?=(all|channel|everyone|here)\b)")
+"""Matches the start of a mention in services that imitate Slack, but may not decode entities."""
+ZERO_WIDTH_SPACE = "\u200b"
+
 NTFY_TOPIC_URL_PATTERN = re.compile(r"https?://([^/@]+@)?ntfy\.[^/]+/[\w-]+(\?|$)")
 """This matches a topic on ntfy.sh, or on a self-hosted server whose name begins with "ntfy."."""
 NTFY_TEMPLATE_PARAMETERS = frozenset({"tpl", "template", "x-template"})
@@ -44,18 +52,23 @@ def expects_plain_text(url: str) -> bool:
 
 
 def format_webhook_payload(url: str, text: str) -> str:
-    """Return the request body for a message. An unknown service gets Slack's format."""
+    """Return the request body for a message. An unknown service gets Slack's format.
+
+    The text may quote names of units, paths and versions, which must not notify anybody.
+    """
     if expects_plain_text(url):
         # Old versions of requests can only send Latin-1, whereas ntfy reads UTF-8.
         return text.encode("ascii", "replace").decode()
     if DISCORD_URL_PATTERN.match(url):
-        return json.dumps({"content": text[:DISCORD_MAX_CHARS]})
+        return json.dumps({"content": text[:DISCORD_MAX_CHARS], "allowed_mentions": {"parse": []}})
     if TEAMS_URL_PATTERN.match(url):
         block = {"type": "TextBlock", "text": text, "wrap": True}
         card = {"type": "AdaptiveCard", "version": "1.4", "body": [block]}
         attachment = {"contentType": "application/vnd.microsoft.card.adaptive", "content": card}
         return json.dumps({"type": "message", "attachments": [attachment]})
-    return json.dumps({"text": text})
+    if SLACK_URL_PATTERN.match(url):
+        return json.dumps({"text": text.translate(SLACK_ESCAPES)})
+    return json.dumps({"text": CHAT_MENTION_PATTERN.sub(rf"\g<0>{ZERO_WIDTH_SPACE}", text)})
 
 
 def add_confirmation_parameter(url: str) -> str:

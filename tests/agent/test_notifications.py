@@ -241,14 +241,15 @@ def test_teams_webhook_payload_is_a_card(address):
 
 
 DISCORD = "https://discord.com/api/webhooks/12/a-B_c"
+DISCORD_BODY = '{"content": "up", "allowed_mentions": {"parse": []}}'
 
 
 @pytest.mark.parametrize(
     ("address", "body"),
     [
-        (DISCORD, '{"content": "up"}'),
-        (f"{DISCORD}?thread_id=7", '{"content": "up"}'),
-        ("https://ptb.discordapp.com/api/v10/webhooks/12/abc", '{"content": "up"}'),
+        (DISCORD, DISCORD_BODY),
+        (f"{DISCORD}?thread_id=7", DISCORD_BODY),
+        ("https://ptb.discordapp.com/api/v10/webhooks/12/abc", DISCORD_BODY),
         (f"{DISCORD}/slack", '{"text": "up"}'),
         ("https://ntfy.sh/alerts", "up"),
         ("https://ntfy.example.com/alerts?priority=5", "up"),
@@ -258,6 +259,29 @@ DISCORD = "https://discord.com/api/webhooks/12/a-B_c"
 )
 def test_webhook_payload_format_is_chosen_by_webhook_url(address, body):
     assert loader.format_webhook_payload(address, "up") == body
+
+
+MENTIONS = "worker@everyone.service writes to /srv/<!channel> & /srv/@here"
+
+
+def test_slack_shows_a_mention_as_text():
+    body = loader.format_webhook_payload("https://hooks.slack.com/services/a/b/c", MENTIONS)
+    expected = "worker@everyone.service writes to /srv/&lt;!channel&gt; &amp; /srv/@here"
+    assert json.loads(body) == {"text": expected}
+
+
+def test_discord_shows_a_mention_as_text():
+    body = json.loads(loader.format_webhook_payload(DISCORD, MENTIONS))
+    assert body == {"content": MENTIONS, "allowed_mentions": {"parse": []}}
+
+
+@pytest.mark.parametrize("address", [f"{DISCORD}/slack", "https://chat.example.com/hooks/a"])
+def test_other_chat_shows_a_mention_as_text(address):
+    text = json.loads(loader.format_webhook_payload(address, MENTIONS))["text"]
+    assert not [mention for mention in ("@everyone", "<!channel>", "@here") if mention in text]
+    assert text.replace("\u200b", "") == MENTIONS
+    plain = "worker@1.service: a -> b & c"
+    assert json.loads(loader.format_webhook_payload(address, plain))["text"] == plain
 
 
 def test_discord_message_is_truncated_to_its_limit():
