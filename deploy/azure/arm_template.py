@@ -1,17 +1,18 @@
 """Export the resources that `azure up` would create as an ARM template, for use in a pipeline.
 
 After the template is deployed, `azure up` only has to sign and upload the release. Values that only
-Azure knows, such as IP addresses, are first written as placeholders like `node1.public`. The
-placeholders are then replaced by ARM expressions, which Azure evaluates during the deployment.
+Azure knows, such as IP addresses, are first written as placeholders. The placeholders are then
+replaced by ARM expressions, which Azure evaluates during the deployment.
 """
 
 from collections.abc import Mapping
-from typing import Any
+from hashlib import sha256
+from typing import Any, NamedTuple
 
 from deploy.azure.diff import merge_desired
 from deploy.azure.disk import add_shared_disk
 from deploy.azure.immutable_settings import ImmutableSettings
-from deploy.azure.inventory import PLACEHOLDER_KEY, build_settings_tags
+from deploy.azure.inventory import build_settings_tags
 from deploy.azure.resources import (
     OWNER_TAG,
     RESOURCE_TYPES,
@@ -26,6 +27,7 @@ from deploy.azure.resources import (
 from deploy.cloud_init import render_user_data
 from deploy.cluster.nodes_info import build_nodes_info
 from deploy.cluster.plan import Plan, assign_addresses
+from deploy.cluster.setup_files import SetupFiles, format_checksums
 from deploy.cluster.traffic_manager import ARM_TEMPLATE_SCHEMA
 from deploy.release.application import build_application_files
 from deploy.release.signing import compute_key_fingerprint
@@ -48,7 +50,51 @@ GROUP_TAGS_EXPRESSION = (
     f"[union({EXISTING_TAGS_EXPRESSION}, variables('groupTags'),"
     f" if(variables('isNew'), createObject(), createObject('key', resourceGroup().tags.key)))]"
 )
-"""An existing cluster keeps its `key` tag, because the cluster key may have been rotated."""
+"""An existing cluster keeps its `key` tag, because the cluster key may have been replaced."""
+
+SHORT_DIGEST_CHARS = 12
+
+
+class Placeholders(NamedTuple):
+    """Names the values that only Azure knows, in a way that the operator's text cannot contain.
+
+    Each name has a digest of that text. No name is shorter than its value, so custom data that fits
+    with the placeholders also fits on Azure.
+    """
+
+    digest: str
+
+    @property
+    def cluster_key(self) -> str:
+        """The placeholder for the 64 digits of the cluster key."""
+        return self.digest
+
+    @property
+    def subscription(self) -> str:
+        """The placeholder for the subscription's ID."""
+        return self.format_name("id-of-the-subscription-")
+
+    @property
+    def hostname(self) -> str:
+        """The placeholder for the name of the VM that gets the custom data."""
+        return self.format_name("node-")
+
+    def format_name(self, prefix: str) -> str:
+        """Return a placeholder that begins with a readable prefix."""
+        return f"{prefix}x{self.digest[:SHORT_DIGEST_CHARS]}"
+
+    def format_address(self, node_name: str, kind: str) -> str:
+        """Return the placeholder for a node's "public" or "private" address."""
+        return self.format_name(f"{node_name}.{kind}.")
+
+    def format_site_url(self, immutable: ImmutableSettings) -> str:
+        """Return the placeholder for the URL of the storage account's static website."""
+        return self.format_name(f"https://{immutable.storage_account}.z99.web.core.windows.net.")
+
+
+def choose_placeholders(plan: Plan, setup: SetupFiles) -> Placeholders:
+    """Return placeholders that stay the same until the operator's files or tags change."""
+    return Placeholders(sha256(f"{plan.tags}{format_checksums(setup)}".encode()).hexdigest())
 
 
 def build_arm_template(
@@ -58,22 +104,27 @@ def build_arm_template(
 
     The template contains only a fingerprint of the cluster key. The key itself is a parameter.
     """
-    scope = ResourceGroupScope("here", plan.settings.name)
+    setup = build_application_files(plan.settings)
+    placeholders = choose_placeholders(plan, setup)
+    scope = ResourceGroupScope(placeholders.subscription, plan.settings.name)
     plan = assign_addresses(
         plan,
-        {node.name: f"{node.name}.public" for node in plan.nodes},
-        {node.name: f"{node.name}.private" for node in plan.nodes},
+        {node.name: placeholders.format_address(node.name, "public") for node in plan.nodes},
+        {node.name: placeholders.format_address(node.name, "private") for node in plan.nodes},
     )
-    site_url = plan.web_server_url or format_site_url_placeholder(immutable)
+    site_url = plan.web_server_url or placeholders.format_site_url(immutable)
+    first_node = plan.nodes[0].name
     user_data = render_user_data(
-        plan.nodes[0].name,
+        first_node,
         build_nodes_info(plan, scope.subscription),
         plan.settings,
         bootstrap_url=f"{site_url}/bootstrap",
-        cluster_key=PLACEHOLDER_KEY,
+        cluster_key=placeholders.cluster_key,
         allowed_signers=allowed_signers,
-        setup=build_application_files(plan.settings),
+        setup=setup,
     )
+    # All VMs share this user data, which begins with the hostname.
+    user_data = user_data.replace(first_node, placeholders.hostname, 1)
     tags = {
         **dict(plan.tags),
         **OWNER_TAG,
@@ -90,7 +141,9 @@ def build_arm_template(
             # The resource group gets the `key` tag last, after all VMs have been created.
             "isNew": f"[not(contains({EXISTING_TAGS_EXPRESSION}, 'key'))]",
         },
-        "resources": build_template_resources(plan, scope, immutable, ssh_key, user_data),
+        "resources": build_template_resources(
+            plan, scope, immutable, ssh_key, user_data, placeholders=placeholders
+        ),
     }
 
 
@@ -100,6 +153,8 @@ def build_template_resources(
     immutable: ImmutableSettings,
     ssh_key: str,
     user_data: str,
+    *,
+    placeholders: Placeholders,
 ) -> list[Body]:
     """Return the `resources` list of the cluster's ARM template.
 
@@ -108,15 +163,14 @@ def build_template_resources(
     resources = add_shared_disk(build_resources(plan, scope, immutable, ssh_key), plan, scope, {})
     creation_order = list(RESOURCE_TYPES)
     resources.sort(key=lambda resource: creation_order.index(resource.kind))
-    expressions = build_placeholder_expressions(plan, scope, immutable)
+    expressions = build_placeholder_expressions(plan, scope, immutable, placeholders)
     user_data_expressions = find_placeholders(user_data, expressions)
 
     entries = []
     for resource in resources:
         dependency_ids = list_dependency_ids(resource, resources, scope)
-        entries.append(
-            convert_resource(resource, dependency_ids, expressions, user_data_expressions)
-        )
+        own_expressions = {placeholders.hostname: f"'{resource.name}'", **user_data_expressions}
+        entries.append(convert_resource(resource, dependency_ids, expressions, own_expressions))
 
     def depend_on_kinds(*kinds: str) -> Body:
         ids = [
@@ -170,11 +224,7 @@ def convert_resource(
     if resource.kind == "disk":
         body["condition"] = f"[or(variables('isNew'), {COMPLETE_MODE_EXPRESSION})]"
     if resource.kind == "virtual machine":
-        # All VMs share the user data of node1, and only the hostname is replaced.
-        user_data = (
-            f"replace(variables('firstBoot'), 'hostname: node1', 'hostname: {resource.name}')"
-        )
-        user_data = build_replace_expression(user_data, user_data_expressions)
+        user_data = build_replace_expression("variables('firstBoot')", user_data_expressions)
         body["properties"]["osProfile"]["customData"] = f"[base64({user_data})]"
         is_requested = f"contains(parameters('newNodes'), '{resource.name}')"
         condition = f"[or(variables('isNew'), {is_requested}, {COMPLETE_MODE_EXPRESSION})]"
@@ -188,28 +238,23 @@ def build_template_entry(resource_type: str, name: str, body: Body) -> Body:
     return {"type": resource_type, "apiVersion": api_version, "name": name, **body}
 
 
-def format_site_url_placeholder(immutable: ImmutableSettings) -> str:
-    """Return a placeholder for the static website's URL that is as long as a real URL can be."""
-    return f"https://{immutable.storage_account}.z99.web.core.windows.net"
-
-
 def build_placeholder_expressions(
-    plan: Plan, scope: ResourceGroupScope, immutable: ImmutableSettings
+    plan: Plan, scope: ResourceGroupScope, immutable: ImmutableSettings, placeholders: Placeholders
 ) -> dict[str, str]:
     """Map each placeholder string to the ARM expression that gives its value during deployment."""
     group_id = f"/subscriptions/{scope.subscription}/resourceGroups/{scope.group}"
     expressions = {
         group_id: "resourceGroup().id",
-        f"{format_site_url_placeholder(immutable)}/": format_property_reference(
+        f"{placeholders.format_site_url(immutable)}/": format_property_reference(
             "storage account", immutable.storage_account, "primaryEndpoints.web"
         ),
-        PLACEHOLDER_KEY: "trim(parameters('clusterKey'))",
+        placeholders.cluster_key: "trim(parameters('clusterKey'))",
     }
     for node in plan.nodes:
-        expressions[f"{node.name}.public"] = format_property_reference(
+        expressions[placeholders.format_address(node.name, "public")] = format_property_reference(
             "public address", f"{node.name}PublicIp", "ipAddress"
         )
-        expressions[f"{node.name}.private"] = format_property_reference(
+        expressions[placeholders.format_address(node.name, "private")] = format_property_reference(
             "network interface",
             f"{node.name}-nic",
             "ipConfigurations[0].properties.privateIPAddress",

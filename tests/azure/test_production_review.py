@@ -1,6 +1,7 @@
 """Tests of what `azure up` lists before its confirmation, and of clusters of the last release."""
 
 import json
+import re
 import subprocess
 import sys
 
@@ -66,8 +67,10 @@ def run_released(operator, checkout, command, *options):
 def drop_custom_data(value):
     """Return a template without the VMs' first-boot files and the notes on the rule for SSH."""
     varying = ("customData", "firstBoot", "description")
+    # The placeholders, which Azure replaces, had no digest in their names.
+    text = re.sub(r"id-of-the-subscription-x[0-9a-f]{12}", "here", json.dumps(value))
     return json.loads(
-        json.dumps(value),
+        re.sub(r"\.x[0-9a-f]{12}", "", text),
         object_hook=lambda fields: {key: fields[key] for key in fields if key not in varying},
     )
 

@@ -66,6 +66,25 @@ def test_service_table_reaches_the_nodes_by_up_command_and_by_arm_template(opera
     assert operator.run("plan").code == 0
 
 
+def test_text_of_a_script_and_of_tags_arrives_as_written(operator):
+    script = f"#!/bin/sh\ncurl node1.private.corp\necho 'hostname: node1'\nPARENT={'0' * 64}\n"
+    tags = {"a": "node1.public.corp", "b": "[concat('x', 'y')]", "c": "it's", "d": "[[x]"}
+    operator.write_settings(setup=[write_file(operator, "setup.sh", script.encode())], tags=tags)
+    first = generate_template(operator)
+    assert generate_template(operator) == first
+    # Even a script that quotes the placeholders of an earlier template stays as it is.
+    script += f"# {first['resources'][-2]}\n# {first['variables']['firstBoot'][:60]!r}\n"
+    write_file(operator, "setup.sh", script.encode())
+    response = deploy_template(operator, generate_template(operator))
+    assert response.ok, response.text
+    operator.azure.settle()
+    files = operator.azure.get_cloud_init_files("node2")
+    assert files["/etc/bootstrap/setup/setup.sh"]["content"] == script
+    assert files["/etc/bootstrap/first-boot/cluster.key"]["content"].strip() == operator.key
+    assert operator.azure.get_custom_data("node2").startswith("#cloud-config\nhostname: node2\n")
+    assert tags.items() <= operator.azure.get_resource("virtualMachines", "node2")["tags"].items()
+
+
 def format_snapshot(operator):
     """Return the snapshot as text, masking the addresses that Azure picks in an existing subnet."""
     return re.sub(r"\b10\.9\.1\.\d+", "FREE", json.dumps(take_snapshot(operator), indent=1))
