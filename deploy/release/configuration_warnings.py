@@ -1,18 +1,13 @@
-"""Finds configuration files of a service that do not work together with its secrets or check."""
+"""Finds configuration files of a service that do not work together with its service check."""
 
 import re
 from collections.abc import Iterator, Mapping
-from fnmatch import fnmatchcase
 
 from deploy.cluster.secret_files import SecretFiles
 from deploy.cluster.service import Service
 
-CREDENTIAL_DIR = "/etc/credstore"
 CONFIGURATION_PREFIXES = ("/etc/", "/lib/systemd/", "/usr/lib/systemd/", "/usr/local/lib/systemd/")
 MAX_CONFIGURATION_BYTES = 1 << 20
-
-ENVIRONMENT_FILE_PATTERN = re.compile(rb"(?m)^[ \t]*EnvironmentFile[ \t]*=[ \t]*-?(\S+)")
-EXPORT_PATTERN = re.compile(rb"[ \t]*export[ \t]+[A-Za-z_]\w*[ \t]*=")
 
 MARIADB_CHECK_PATTERN = re.compile(r"\b(mariadb-admin|mysqladmin)\b|^(mariadb|mysql)(?=\s)")
 """Matches a client program. Later in a command, `mariadb` and `mysql` may name a unit or a user."""
@@ -43,37 +38,8 @@ def review_configuration(
     service: Service | None, files: ConfigurationFiles, secrets: SecretFiles
 ) -> Iterator[str]:
     """Yield a warning for each likely mistake, given the secrets whose files exist."""
-    yield from review_environment_files(files, secrets)
     if service:
         yield from review_mariadb_check(service, {**files, **secrets})
-
-
-def review_environment_files(files: ConfigurationFiles, secrets: SecretFiles) -> Iterator[str]:
-    """Yield a warning for each secret that has `export` lines, and that a unit reads."""
-    for name, content in secrets.items():
-        lines = enumerate(content.splitlines(), start=1)
-        numbers = [number for number, line in lines if EXPORT_PATTERN.match(line)]
-        if not numbers:
-            continue
-        readers = [path for path, unit in files.items() if reads_environment_file(unit, name)]
-        if readers:
-            yield (
-                f"warning: the secret {name} uses `export`, first in line {numbers[0]}, but"
-                f" {readers[0]} reads it with EnvironmentFile=. systemd ignores such lines, and"
-                " writes them to the journal with their values. Remove `export` from each line."
-                " If the unit has already run with this file, also change those values."
-            )
-
-
-def reads_environment_file(unit: bytes, secret_name: str) -> bool:
-    """Return whether a unit names a secret in `EnvironmentFile=`."""
-    for path in ENVIRONMENT_FILE_PATTERN.findall(unit):
-        # The path may have wildcards, and specifiers such as the %i of a template.
-        pattern = re.sub("%[A-Za-z]", "*", path.decode(errors="replace"))
-        is_in_store = pattern.startswith(f"{CREDENTIAL_DIR}/")
-        if is_in_store and fnmatchcase(f"{CREDENTIAL_DIR}/{secret_name}", pattern):
-            return True
-    return False
 
 
 def review_mariadb_check(service: Service, files: ConfigurationFiles) -> Iterator[str]:

@@ -1,12 +1,18 @@
-"""Warns of application files that the operator probably did not mean to ship as they are."""
+"""Refuses application files that would leak or be lost, and warns of those that may be."""
 
+import json
 import re
 import stat
 from collections.abc import Iterator
 from enum import Enum
+from pathlib import Path
+from typing import NamedTuple
 
 from agent.installer.parts import PART_BYTES
+from deploy import CommandError
+from deploy.cluster.service import Service
 from deploy.release.configuration_warnings import may_be_configuration
+from deploy.util.environment import quote_path
 
 PRIVATE_KEY_PATTERN = re.compile(
     rb"-----BEGIN [A-Z0-9 ]{0,20}PRIVATE KEY(?: BLOCK)?-----(?:\s|\\[rn])"
@@ -16,32 +22,48 @@ PRIVATE_KEY_PATTERN = re.compile(
 """Matches a PEM, OpenSSH or OpenPGP key, also in a JSON string, but not a manual's placeholder."""
 
 ENV_FILE_PATTERN = re.compile(r"\.env(?!.*\.(dist|example|sample|template)$)(\..+)?")
-LIBRARY_PATTERN = re.compile(r"/(node_modules|site-packages)/")
+LIBRARY_PATTERN = re.compile(r"/(node_modules|site-packages|vendor)/")
 SQLITE_HEADER = b"SQLite format 3\0"
 MAX_NAMED_FILES = 3
 
 
-class Mistake(Enum):
-    """A likely mistake, with the warning that follows the name of the file."""
+class ShippedFile(NamedTuple):
+    """A local file that the nodes get."""
 
+    setting: str
+    path: str
+    destination: str
+    mode: int
+    has_own_entry: bool  # The setting names this file, and not only its directory.
+
+
+class Mistake(Enum):
+    """A mistake, with the message that follows the name of the file. The worst comes first."""
+
+    DATABASE = (
+        "is an SQLite database, which each version would overwrite on the nodes. If your service"
+        " has written to it, first save the active node's copy of {destination}. Then leave the"
+        " file out, and keep the database in one of the shared `directories`. If the service only"
+        " reads it, and every user on a node may, {acceptance}."
+    )
     PRIVATE_KEY = (
-        "contains a private key, which every user on a node can read. List the key's file in"
-        " `secrets` instead. The nodes then have it in /etc/credstore, where only root can read it."
+        "contains a private key, which every user on a node could read. Move it out of the source,"
+        " and list the key's file in `secrets`. The nodes then have it in /etc/credstore, where"
+        " only root can read it."
     )
     ENV_FILE = (
-        "may hold passwords, but every user on a node can read it. If it does, move it out of the"
-        " source, and list it in `secrets` without the leading dot. Your unit can then use"
-        " EnvironmentFile=/etc/credstore/NAME."
+        "could be read by every user on a node. Move it out of the source, and list it in `secrets`"
+        " without the leading dot. Your unit can then use EnvironmentFile=/etc/credstore/NAME. If"
+        " it holds nothing confidential, {acceptance}."
+    )
+    EMBEDDED_KEY = (
+        "contains a private key, which every user on a node can read. If the key is your own, and"
+        " not a library's sample, list it in `secrets` instead. The nodes then have it in"
+        " /etc/credstore, where only root can read it."
     )
     OWNER_ONLY = (
         "may be read only by its owner here, but by every user on a node. If it is confidential,"
         " list it in `secrets` instead. Otherwise, run `chmod -R a+rX` on it or on its directory."
-    )
-    DATABASE = (
-        "is an SQLite database, and each version overwrites it on the nodes. If your service writes"
-        " to it, leave it out, and use a path in one of the shared `directories`. If the service"
-        " has already run, first copy the active node's file there. A database that is only read"
-        " may stay, but every user on a node can read it."
     )
     VIRTUAL_ENVIRONMENT = (
         "belongs to a Python virtual environment, which works only at the path and with the Python"
@@ -50,53 +72,86 @@ class Mistake(Enum):
     )
 
 
-def find_mistake(destination: str, mode: int, content: bytes) -> Mistake | None:
-    """Return the most serious mistake that a file with this path on the node may be, or None."""
-    name = destination.rpartition("/")[2]
+CERTAIN_MISTAKES = (Mistake.DATABASE, Mistake.PRIVATE_KEY, Mistake.ENV_FILE)
+
+
+def find_mistake(file: ShippedFile, content: bytes) -> Mistake | None:
+    """Return the most serious mistake that a file may be, or None."""
+    name = file.destination.rpartition("/")[2]
     if name == "pyvenv.cfg":
         return Mistake.VIRTUAL_ENVIRONMENT
-    if PRIVATE_KEY_PATTERN.search(content, 0, PART_BYTES):
-        return Mistake.PRIVATE_KEY
-    if LIBRARY_PATTERN.search(destination):
-        return None  # Some libraries are published with their authors' own settings.
-    # Composer, Bundler and the manual's `pip install --target` put libraries into `vendor`.
-    if content.startswith(SQLITE_HEADER) and "/vendor/" not in destination:
+    # Some libraries are published with their authors' own settings, and with keys for tests.
+    is_in_library = LIBRARY_PATTERN.search(file.destination)
+    is_meant = file.has_own_entry and file.mode & stat.S_IROTH
+    if not is_in_library and not is_meant and content.startswith(SQLITE_HEADER):
         return Mistake.DATABASE
-    if ENV_FILE_PATTERN.fullmatch(name):
+    has_key = PRIVATE_KEY_PATTERN.search(content, 0, PART_BYTES)
+    if has_key and not is_in_library and b"\0" not in content:
+        return Mistake.PRIVATE_KEY
+    names = (name, Path(file.path).name) if file.has_own_entry else (name,)
+    if not is_in_library and not is_meant and any(map(ENV_FILE_PATTERN.fullmatch, names)):
         return Mistake.ENV_FILE
-    is_owner_only = not mode & (stat.S_IRGRP | stat.S_IROTH)
-    return Mistake.OWNER_ONLY if is_owner_only else None
+    if has_key:
+        return Mistake.EMBEDDED_KEY
+    is_owner_only = not file.mode & (stat.S_IRGRP | stat.S_IROTH)
+    return Mistake.OWNER_ONLY if is_owner_only and not is_in_library else None
+
+
+def describe_acceptance(file: ShippedFile, directory: Path) -> str:
+    """Return the steps after which a database or a `.env` file counts as shipped on purpose."""
+    steps = []
+    if not file.has_own_entry:
+        # A name in `files` is relative to the settings file, wherever the command runs.
+        source = Path(file.path)
+        if source.is_relative_to(directory):
+            source = source.relative_to(directory)
+        entry = [
+            json.dumps(name, ensure_ascii=False) for name in (file.destination, source.as_posix())
+        ]
+        steps.append(f"add {' = '.join(entry)} to `files`")
+    if not file.mode & stat.S_IROTH:
+        steps.append(f"run `chmod a+r {quote_path(Path(file.path))}`")
+    return ", and ".join(steps)
 
 
 class LikelyMistakes:
-    """Collects the mistakes in the files of a version, to give one warning for each kind."""
+    """Collects the mistakes in the files of a version, to give one message for each kind."""
 
-    def __init__(self) -> None:
-        self.files: dict[Mistake, list[tuple[str, str]]] = {}
+    def __init__(self, service: Service | None) -> None:
+        self.directory = service.config.path.parent if service else Path()
+        self.files: dict[Mistake, dict[str, ShippedFile]] = {}  # The inner key is the local path.
         # These files can be judged only together with others, by `review_configuration`.
         self.configuration: dict[str, bytes] = {}
         self.destinations: dict[str, str] = {}  # This has the same keys.
 
-    def check_file(
-        self, setting: str, path: str, destination: str, mode: int, content: bytes
-    ) -> None:
-        """Examine the local file `path`, which the named setting sends to `destination`."""
-        if mistake := find_mistake(destination, mode, content):
-            self.files.setdefault(mistake, []).append((setting, path))
-        if may_be_configuration(setting, destination, content):
-            self.configuration[path] = content
-            self.destinations[path] = destination
+    def check_file(self, file: ShippedFile, content: bytes) -> None:
+        """Examine a file, given its content."""
+        if mistake := find_mistake(file, content):
+            self.files.setdefault(mistake, {}).setdefault(file.path, file)
+        if may_be_configuration(file.setting, file.destination, content):
+            self.configuration[file.path] = content
+            self.destinations[file.path] = file.destination
 
-    def list_warnings(self, *, may_be_public: bool) -> Iterator[str]:
-        """Yield one warning for each kind of mistake, naming the first few files."""
-        for mistake, files in self.files.items():
-            (setting, path), *others = dict.fromkeys(files)
-            warning = f"warning: {path} in `{setting}` {mistake.value}"
-            if others:
-                names = ", ".join(path for _, path in others[:MAX_NAMED_FILES])
-                if len(others) > MAX_NAMED_FILES:
-                    names += f" and {len(others) - MAX_NAMED_FILES} more"
-                warning += f" The same applies to {names}."
-            if may_be_public:
-                warning += " Without [service], the release web site may get an unencrypted copy."
-            yield warning
+    def refuse_certain_ones(self) -> None:
+        """Raise `CommandError` if a file would certainly be exposed or overwritten."""
+        if found := [mistake for mistake in CERTAIN_MISTAKES if mistake in self.files]:
+            raise CommandError("\n".join(map(self.describe, found)))
+
+    def list_warnings(self) -> Iterator[str]:
+        """Yield one warning for each kind of mistake."""
+        for mistake in self.files:
+            yield f"warning: {self.describe(mistake)}"
+
+    def describe(self, mistake: Mistake) -> str:
+        """Return the message for one kind of mistake, naming the first few files."""
+        file, *others = self.files[mistake].values()
+        problem = mistake.value.format(
+            destination=file.destination, acceptance=describe_acceptance(file, self.directory)
+        )
+        message = f"{file.path} in `{file.setting}` {problem}"
+        if not others:
+            return message
+        names = ", ".join(other.path for other in others[:MAX_NAMED_FILES])
+        if len(others) > MAX_NAMED_FILES:
+            names += f" and {len(others) - MAX_NAMED_FILES} more"
+        return f"{message} The same applies to {names}."

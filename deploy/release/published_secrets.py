@@ -10,10 +10,11 @@ from typing import Protocol
 
 from agent.config.release import Application, Release
 from deploy import CommandError
-from deploy.cluster.secret_files import find_secret_encoding_problem, read_secret_files
+from deploy.cluster.secret_files import read_secret_files
 from deploy.cluster.settings import Settings
 from deploy.cluster.setup_files import SetupFiles, format_checksums
 from deploy.release.application_files import decrypt_checksums, decrypt_secrets
+from deploy.release.secret_mistakes import review_secret_files
 from deploy.release.signing import RECOVER_HINT
 
 
@@ -88,23 +89,23 @@ def is_serving_version_unread(cluster: ServingCluster) -> bool:
 def review_secrets(
     settings: Settings, release: Release | None, key_file: Path, cluster: ServingCluster
 ) -> list[str]:
-    """Return messages on missing and oddly encoded secrets.
+    """Return messages on the secrets, or raise `CommandError` for a faulty one.
 
-    Raise `CommandError` as `load_secrets` does, unless the version that serves may have the secret.
+    A secret without a file is faulty if neither `release` nor the version that serves can have it.
     """
     try:
         load_secrets(settings.secrets, release, key_file, cluster)
     except UnpublishedSecretError:
         if not is_serving_version_unread(cluster):
             raise
-    messages = []
-    for name, content in read_secret_files(settings.secrets).items():
-        if content is None:
-            messages.append(f"The secret {name} keeps its published value, as its file is missing.")
-        elif problem := find_secret_encoding_problem(content):
-            messages.append(
-                f"warning: the secret {name} {problem}, and the nodes receive it unchanged. If your"
-                " service expects plain text, save the file as UTF-8 without a byte-order mark, and"
-                " with Unix line endings (LF)."
-            )
-    return messages
+
+    def is_published(name: str, content: bytes) -> bool:
+        versions = (release.application, cluster.serving_application) if release else ()
+        return any((decrypt_secrets(v, key_file) or {}).get(name) == content for v in versions)
+
+    messages = [
+        f"The secret {name} keeps its published value, as its file is missing."
+        for name, content in read_secret_files(settings.secrets).items()
+        if content is None
+    ]
+    return [*messages, *review_secret_files(settings, is_published)]

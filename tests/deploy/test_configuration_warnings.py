@@ -99,7 +99,7 @@ def test_mysql_gets_no_advice_for_mariadb():
 
 
 @pytest.mark.parametrize(
-    ("line", "secret", "count"),
+    ("line", "secret", "is_refused"),
     [
         ("EnvironmentFile=/etc/credstore/restic.env", EXPORTED, 1),
         ("EnvironmentFile = -/etc/credstore/restic.env\r", f"\texport  A={VALUE}", 1),
@@ -112,54 +112,51 @@ def test_mysql_gets_no_advice_for_mariadb():
         ("LoadCredential=restic.env:/etc/credstore/restic.env", EXPORTED, 0),
     ],
 )
-def test_only_export_in_secret_that_systemd_reads_gets_warning(line, secret, count):
+def test_only_export_in_secret_that_systemd_reads_is_refused(run_cli, line, secret, is_refused):
     replace_text("backup.service", "EnvironmentFile=/etc/credstore/restic.env", line)
     Path("restic.env").write_text(secret)
-    assert len(list_warnings()) == count
+    code, _, errors = run_cli("plan")
+    assert (code, "`export`" in errors) == ((2, True) if is_refused else (0, False))
+    assert VALUE not in errors
 
 
-def test_export_is_found_for_drop_in():
+def test_export_is_found_for_drop_in(expect_error):
     replace_text("mariadb.conf", "Restart=always", "EnvironmentFile=/etc/credstore/db-password")
     Path("db-password").write_text(EXPORTED)
-    (warning,) = list_warnings()
-    assert_names(warning, "db-password", "mariadb.conf")
+    assert_names(expect_error("plan"), "db-password", "mariadb.conf")
 
 
-def test_export_is_found_for_unit_that_setup_script_installs():
+def test_export_is_found_for_unit_that_setup_script_installs(expect_error):
     Path("setup.sh").write_text("#!/bin/sh\ncp backup.service /etc/systemd/system\n")
     Path("cluster.toml").write_text(
         'setup = ["setup.sh", "backup.service"]\nsecrets = ["restic.env"]'
     )
     Path("restic.env").write_text(EXPORTED)
-    (warning,) = list_warnings()
-    assert_names(warning, "restic.env", "backup.service")
+    assert_names(expect_error("plan"), "restic.env", "line 2", "backup.service")
 
 
-def make_both_mistakes():
+def make_mistake():
     replace_text("cluster.toml", NEW_CHECK, OLD_CHECK)
     add_settings(CERTIFICATE)
-    Path("restic.env").write_text(EXPORTED)
 
 
-def assert_both_warnings(output):
+def assert_warning(output):
     assert_names(output, "cluster.toml, line", "cluster.cnf", "mariadb-admin --skip-ssl")
-    assert_names(output, "restic.env", "line 2", "backup.service", "`export`")
-    assert VALUE not in output
 
 
 def test_plan_warns_without_failing():
-    make_both_mistakes()
+    make_mistake()
     result = CliRunner().invoke(plan_command, ["--config=cluster.toml"])
     assert result.exit_code == 0
-    assert_both_warnings(result.stderr)
+    assert_warning(result.stderr)
 
 
 @pytest.mark.slow
 def test_publish_warns_without_failing(app, project, monkeypatch):
     monkeypatch.chdir(project)
-    make_both_mistakes()
+    make_mistake()
     service = Path("cluster.toml").read_text().partition("\n[service]\n")[2]
     app.folder = project
     config = f'disk_gib = 4\nsecrets = ["restic.env"]\n[service]\n{service}'
     (app.folder / "cluster.toml").write_text(config)
-    assert_both_warnings(app.publish())
+    assert_warning(app.publish())

@@ -4,6 +4,7 @@ import io
 import json
 import os
 import random
+import re
 import sqlite3
 import stat
 import subprocess
@@ -241,14 +242,51 @@ def list_warnings(run_cli):
     return errors.splitlines()
 
 
-@pytest.mark.parametrize("mode", [0o644, 0o600], ids=oct)
-@pytest.mark.parametrize("name", [".env", "config/.env.production"])
-def test_env_file_gets_one_warning(run_cli, name, mode):
+def follow_acceptance(refusal):
+    """Add the entry and run the command with which a refusal says that a file may stay."""
+    with Path("cluster.toml").open("a") as config:
+        config.writelines(f"{entry}\n" for entry in re.findall(r'add (".*") to `files`', refusal))
+    for command in re.findall("`(chmod .*?)`", refusal):
+        subprocess.run(["sh", "-c", command], check=True)
+
+
+@pytest.mark.parametrize("mode", [0o644, 0o640, 0o600], ids=oct)
+@pytest.mark.parametrize("name", [".env", "my config/.env.production"])
+def test_env_file_is_refused_until_it_is_declared_public(run_cli, expect_error, name, mode):
     write_project({f"dist/{name}": "PASSWORD=of nobody"})
     Path("dist", name).chmod(mode)
-    (warning,) = list_warnings(run_cli)
-    assert_names(warning, f"dist/{name}", "`secrets`")
-    assert "of nobody" not in warning
+    refusal = expect_error("plan")
+    assert_names(refusal, f"dist/{name}", "`secrets`")
+    assert "of nobody" not in refusal
+    follow_acceptance(refusal)
+    assert list_warnings(run_cli) == []
+
+
+def test_printed_entry_is_relative_to_the_settings_file(run_cli, expect_error, monkeypatch):
+    write_project({"dist/.env": "MODE=production"})
+    with monkeypatch.context() as elsewhere:
+        elsewhere.chdir("..")
+        refusal = expect_error("plan", "--config=project/cluster.toml")
+    follow_acceptance(refusal)
+    assert list_warnings(run_cli) == []
+
+
+@pytest.mark.parametrize(
+    ("files", "settings"),
+    [({"/etc/app.conf": ".env"}, ""), ({"/etc/a": "setup.sh"}, 'setup = ["setup.sh", ".env"]')],
+)
+def test_own_entry_for_a_private_env_file_is_refused(run_cli, expect_error, files, settings):
+    write_project({".env": "PASSWORD=of nobody", "setup.sh": "#!/bin/sh\n"}, files, settings)
+    Path(".env").chmod(0o600)
+    follow_acceptance(expect_error("plan"))
+    assert list_warnings(run_cli) == []
+
+
+def test_entry_for_another_file_does_not_excuse_the_env_file_of_a_directory(expect_error):
+    """The directory's archive stays on each node, where every user can read it."""
+    files = {"/opt/app": "dist", "/opt/app/.env": "public.conf"}
+    write_project({"dist/.env": "PASSWORD=of nobody", "public.conf": "A=1"}, files)
+    assert_names(expect_error("plan"), "dist/.env")
 
 
 def test_files_that_only_their_owner_may_read_get_one_warning(run_cli):
@@ -261,15 +299,19 @@ def test_files_that_only_their_owner_may_read_get_one_warning(run_cli):
     assert len(warning) < 600
 
 
-def test_sqlite_databases_outside_libraries_get_one_warning(run_cli):
+def test_sqlite_databases_outside_libraries_are_refused(run_cli, expect_error):
     with closing(sqlite3.connect("sample")) as database:
         database.execute("create table notes (text)")
     libraries = [f"{name}/geo/library.db" for name in ("node_modules", "site-packages", "vendor")]
     names = ["db.sqlite3", "notes", *libraries]
     write_project({f"dist/{name}": Path("sample").read_bytes() for name in names})
-    (warning,) = list_warnings(run_cli)
-    assert_names(warning, "dist/db.sqlite3", "dist/notes", "`directories`")
-    assert "library.db" not in warning
+    refusal = expect_error("plan")
+    assert_names(refusal, "dist/db.sqlite3", "dist/notes", "`directories`")
+    assert refusal.index("save the active node's copy of /opt/app/db") < refusal.index("leave")
+    assert "library.db" not in refusal
+    follow_acceptance(refusal)
+    follow_acceptance(expect_error("plan"))
+    assert list_warnings(run_cli) == []
 
 
 def test_virtual_environment_gets_one_warning(run_cli):
@@ -281,14 +323,26 @@ def test_virtual_environment_gets_one_warning(run_cli):
 
 
 @pytest.mark.parametrize("options", ["genpkey -algorithm ed25519", "genrsa -aes128 -traditional"])
-def test_private_key_gets_one_warning(run_cli, options):
-    write_project({"dist": None})
+@pytest.mark.parametrize("files", [None, {"/etc/tls.key": "dist/tls.key"}])
+def test_private_key_is_refused(expect_error, options, files):
+    write_project({"dist": None}, files)
     arguments = [*options.split(), "-out", "dist/tls.key"]
     if "-aes128" in options:
         arguments += ["-passout", "pass:of-nobody", "1024"]
     subprocess.run(["openssl", *arguments], check=True, capture_output=True)
+    Path("dist/tls.key").chmod(0o644)
+    assert_names(expect_error("plan"), "dist/tls.key", "/etc/credstore")
+
+
+@pytest.mark.parametrize(
+    ("name", "start"),
+    [("node_modules/a/key.pem", b""), ("vendor/a/key.pem", b""), ("server", b"\x7fELF\0")],
+)
+def test_key_in_a_library_or_a_binary_gets_only_a_warning(run_cli, name, start):
+    key = subprocess.check_output(["openssl", "genpkey", "-algorithm", "ed25519"])
+    write_project({f"dist/{name}": start + key})
     (warning,) = list_warnings(run_cli)
-    assert_names(warning, "dist/tls.key", "/etc/credstore")
+    assert_names(warning, name)
 
 
 @pytest.mark.parametrize(

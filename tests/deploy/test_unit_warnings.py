@@ -4,12 +4,13 @@ from pathlib import Path
 
 import pytest
 
+from deploy import CommandError
 from deploy.operations.project.init import build_example_files, create_new_files
 from tests.deploy import test_application
 from tests.deploy.support import fake_cluster
 from tests.deploy.test_configuration_warnings import list_warnings
 from tests.docs.support.documents import DOCS_DIR
-from tests.support.messages import assert_names
+from tests.support.messages import assert_names, raises_naming
 
 cluster = fake_cluster.cluster
 app = test_application.app
@@ -44,13 +45,11 @@ def test_example_gets_no_warning(example, project):
 
 @pytest.mark.slow
 def test_plan_and_publish_warn_and_succeed(app, run_cli):
-    settings = '[service]\nunits = ["billing", "worker", "mail"]\n'
-    files = {"billing.service": OLD_RECIPE, "worker.service": "", "mail.service.txt": UNIT}
-    review_project(files, settings)
+    review_project({"billing.service": OLD_RECIPE})
     exit_code, _, errors = run_cli("plan")
     assert exit_code == 0
     for output in (errors, app.cluster.run_checked("publish", "--config", "cluster.toml")):
-        assert_names(output, RECIPE_LINK, "worker.service is empty", "mail.service.txt")
+        assert_names(output, RECIPE_LINK)
 
 
 # ---- Migrations
@@ -136,15 +135,15 @@ def test_warning_does_not_show_the_password_of_the_database():
 
 
 @pytest.mark.parametrize(("text", "encoding"), [("", "utf-8"), ("\n", "utf-8-sig"), ("", "utf-16")])
-def test_empty_unit_file_gets_warning(text, encoding):
-    (warning,) = review_project({"billing.service": text}, encoding=encoding, newline="\r\n")
-    assert_names(warning, "billing.service", "empty")
+def test_empty_unit_file_is_refused(text, encoding):
+    with raises_naming(CommandError, "billing.service", "empty"):
+        review_project({"billing.service": text}, encoding=encoding, newline="\r\n")
 
 
-def test_empty_unit_file_of_a_setup_script_gets_warning():
+def test_empty_unit_file_of_a_setup_script_is_refused():
     files = {"setup.sh": "#!/bin/sh\n", "billing.service": "", "__init__.py": ""}
-    (warning,) = review_project(files, f"setup = {list(files)}")
-    assert_names(warning, "billing.service", "empty")
+    with raises_naming(CommandError, "billing.service", "empty"):
+        review_project(files, f"setup = {list(files)}")
 
 
 def test_empty_file_that_masks_another_unit_gets_no_warning():
@@ -163,9 +162,11 @@ def test_empty_file_that_masks_another_unit_gets_no_warning():
         ("worker@1", "Worker@.service", "worker@.service"),
     ],
 )
-def test_misnamed_unit_file_gets_warning(unit, saved_as, expected):
-    (warning,) = review_project({saved_as: UNIT}, SERVICE.replace("billing", unit))
-    assert_names(warning, saved_as, f"to {expected}")
+def test_misnamed_unit_file_is_refused(unit, saved_as, expected):
+    with raises_naming(CommandError, saved_as, f"to {expected}"):
+        review_project({saved_as: UNIT}, SERVICE.replace("billing", unit))
+    Path(saved_as).rename(expected)
+    assert list_warnings() == []
 
 
 def test_copy_beside_the_unit_file_gets_no_warning():
