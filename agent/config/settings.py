@@ -85,8 +85,7 @@ class SharedSettings:
     cluster_port: int = define_setting(
         80,
         "Port where the nodes serve the probe, their heartbeats and their status. With a service,"
-        " the default is 8001. A new cluster cannot use 22, 65535, or a port that Azure does not"
-        " probe.",
+        " the default is 8001. A port other than 80 must not be in `ports`.",
         range(1, 65_536),
         delivery=Delivery.CREATION,
     )

@@ -9,7 +9,7 @@ from deploy import CommandError
 from deploy.cluster.plan import build_plan
 from deploy.cluster.service import SERVICE_EXAMPLES
 from deploy.cluster.settings import SETTING_FIELDS, Settings
-from tests.docs.commands import render_settings
+from tests.docs.settings import render_settings, render_template
 from tests.docs.support.documents import read_document
 from tests.docs.support.settings_file import load_settings_text
 
@@ -29,7 +29,7 @@ def find_setting_paragraph(name):
 def test_template_lists_every_setting_with_its_default(tmp_path):
     settings = load_settings_text(tmp_path, UNCOMMENTED_TEMPLATE)
     missing = set(SETTING_FIELDS) - settings.explicit_names
-    assert not missing, f"Add {', '.join(missing)} to docs/cluster.toml."
+    assert not missing, "Run `python -m tests.docs.commands`."
     build_plan(settings)  # This raises an error if an example value is invalid.
     defaults = {
         name: field.default
@@ -45,8 +45,11 @@ def test_template_lists_every_key_of_the_service_table(tmp_path):
 
 
 @pytest.mark.wording
-def test_table_of_settings_is_up_to_date():
-    is_current = read_document("docs/settings.md") == render_settings()
+@pytest.mark.parametrize(
+    ("name", "render"), [("settings.md", render_settings), ("cluster.toml", render_template)]
+)
+def test_generated_file_is_up_to_date(name, render):
+    is_current = read_document(f"docs/{name}") == render()
     assert is_current, "Run `python -m tests.docs.commands`."
 
 
@@ -61,13 +64,15 @@ def test_setting_comment_lists_all_allowed_values(name):
     has_choices = isinstance(allowed, tuple) and allowed != ("true", "false")
     choices = allowed if has_choices else ()
     paragraph = find_setting_paragraph(name)
-    assert [choice for choice in choices if f'"{choice}"' not in paragraph] == []
+    assert [choice for choice in choices if f"`{choice}`" not in paragraph] == []
 
 
 @pytest.mark.parametrize("name", INTEGER_SETTINGS)
 def test_documented_maximum_is_highest_accepted_value(name, tmp_path):
     maxima = re.findall(r"(?:\d|up) to (\d+)\b(?! s)", find_setting_paragraph(name))
+    # `look_seconds` must divide the period, so its maximum needs the longest one.
+    period = "period_seconds = 60\n" if name == "look_seconds" else ""
     for maximum in map(int, maxima):
-        build_plan(load_settings_text(tmp_path, f"{name} = {maximum}"))
+        build_plan(load_settings_text(tmp_path, f"{period}{name} = {maximum}"))
         with pytest.raises((ConfigError, CommandError)):
-            build_plan(load_settings_text(tmp_path, f"{name} = {maximum + 1}"))
+            build_plan(load_settings_text(tmp_path, f"{period}{name} = {maximum + 1}"))

@@ -46,7 +46,12 @@ def test_command_reference_has_same_order_as_help():
     listed_names = [name for names in read_help_sections().values() for name in names]
     reference = render_reference()
     assert re.findall(r"^## (\S+)$", reference, re.MULTILINE) == ["active-passive", *listed_names]
-    assert re.findall(r"^\| \[`(\S+)`\]", reference, re.MULTILINE) == listed_names
+    assert re.findall(r"\[`(\S+)`\]\(#", reference) == listed_names
+
+
+def test_command_reference_names_every_command_of_the_lab():
+    named = re.findall(r"^(?:### |\| `)lab (\w+)", render_reference(), re.MULTILINE)
+    assert sorted(named) == sorted(root_command.commands["lab"].commands)
 
 
 @pytest.mark.wording
@@ -72,15 +77,15 @@ def test_command_reference_spells_out_ranges_and_required_options(attributes, se
 
 
 def test_command_reference_lists_nested_commands_and_omits_hidden_ones():
-    options = [
+    params = [
+        click.Argument(["node"]),
         click.Option(["--count"], default=3, show_default=True, help="Ping <node> this often."),
         click.Option(["--secret"], hidden=True),
     ]
-    ping = click.Command("ping", params=options, help="Ping a node.\n\n\b\nline 1\nline 2")
+    ping = click.Command("ping", params=params, help="Ping a node.\n\n\b\nline 1\nline 2")
     network = click.Group("network", [ping, click.Command("internal", hidden=True)])
     reference = render_reference(click.Group("root", [network]))
-    assert "[`network ping`](#network-ping)" in reference
-    assert "### network ping\n\n    active-passive network ping [OPTIONS]\n" in reference
+    assert "### network ping\n\n    active-passive network ping [OPTIONS] NODE\n" in reference
     assert "```text\nline 1\nline 2\n```" in reference
     assert "- `--count INTEGER`: Ping &lt;node> this often. Default: 3." in reference
     assert "--secret" not in reference
