@@ -3,6 +3,7 @@
 import contextlib
 import fcntl
 import os
+import re
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -39,6 +40,8 @@ APT_INSTALL_COMMAND = (
     "--option=Debug::NoLocking=true",  # The installer holds the lock (`hold_apt_lock`).
     "--option=DPkg::Options::=--force-confold",
 )
+REMOVAL_PATTERN = re.compile(r"(?m)^Remv ([\w.+:-]+)")  # This is a line of `apt-get --simulate`.
+MAX_NAMED_CONFLICTS = 3
 
 
 @contextlib.contextmanager
@@ -85,6 +88,23 @@ def list_installed_packages() -> set[str]:
     return {line.split()[0] for line in output.splitlines() if line.endswith(" installed")}
 
 
+def explain_uninstallable_package(name: str) -> RefusalError:
+    """Return an error that names the packages in the way of one, or says that apt lacks it."""
+    command = [word for word in APT_INSTALL_COMMAND if word != "--no-remove"]
+    removed = []
+    with contextlib.suppress(ProgramError):
+        plan = run_program(*command, "--simulate", name, capture_stdout=True)
+        removed = REMOVAL_PATTERN.findall(plan)[:MAX_NAMED_CONFLICTS]
+    if not removed:
+        message = f"apt has no installable package {name}; correct `packages` in cluster.toml"
+        return RefusalError("package_unavailable", message)
+    return RefusalError(
+        "package_conflict",
+        f"{name} conflicts with the installed {', '.join(removed)}; choose another package, or"
+        " uninstall the old one on each node while it is passive",
+    )
+
+
 def explain_apt_failure(names: Sequence[str], *, has_update_succeeded: bool) -> RefusalError:
     """Return an error that says why `apt-get install` has failed for these packages.
 
@@ -98,8 +118,7 @@ def explain_apt_failure(names: Sequence[str], *, has_update_succeeded: bool) -> 
         try:
             run_program(*APT_INSTALL_COMMAND, "--simulate", name, capture_stdout=True)
         except ProgramError:
-            message = f"apt has no installable package {name}; correct `packages` in cluster.toml"
-            return RefusalError("package_unavailable", message)
+            return explain_uninstallable_package(name)
     return RefusalError("apt_install_failed", f"apt could not install {', '.join(names)}")
 
 

@@ -76,3 +76,19 @@ def test_wait_for_another_installation_is_bounded(root, monkeypatch):
                 pass
         finally:
             process.kill()
+
+
+@pytest.mark.parametrize(
+    ("simulation", "code", "name"),
+    [
+        ("echo 'Remv chrony [4.6.1-3]'; echo 'Inst ntpsec (1.2.3)'", "package_conflict", "chrony"),
+        ("exit 100", "package_unavailable", "ntpsec"),
+    ],
+)
+def test_package_that_apt_refuses_is_told_from_one_in_its_way(root, simulation, code, name):
+    (root / "bin/apt-get").write_text(
+        f'#!/bin/sh\ncase "$*" in *--no-remove*) exit 100 ;; *--simulate*) {simulation} ;; esac\n'
+    )
+    error = packages.explain_apt_failure(["ntpsec"], has_update_succeeded=True)
+    assert error.code == code
+    assert name in str(error)
