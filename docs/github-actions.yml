@@ -11,6 +11,7 @@ on:
 concurrency:
   group: deploy
   cancel-in-progress: false
+  queue: max # Otherwise a new run, even a refused re-run, cancels the one that is waiting.
 
 permissions:
   contents: read
