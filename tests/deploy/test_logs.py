@@ -47,3 +47,21 @@ def test_cause_is_on_last_screen_despite_its_consequences(cluster, fake_program,
     last_screen = " ".join(rows[-23:])
     assert "shared_bufers" in last_screen
     assert "policy-rc.d" not in last_screen
+
+
+def test_summary_has_the_line_that_continues_an_error(cluster, fake_program, tmp_path):
+    entries = [say("web.service", "A request.") for _ in range(50)]
+    entries += [
+        say("migrate.service", "error: It has failed. Clear the mark:"),
+        say("web.service", "A request."),
+        say("migrate.service", "psql -c DELETE"),
+        fail("migrate.service"),
+    ]
+    journal = tmp_path / "journal"
+    with journal.open("w") as file:
+        for index, entry in enumerate(entries):
+            print(json.dumps(entry | {"__REALTIME_TIMESTAMP": index, "__CURSOR": index}), file=file)
+    fake_program("ssh", f"cat '{journal}'")
+    summary = cluster.run(logs_command, "node2").output.partition("The latest errors")[2]
+    assert "psql -c DELETE" in summary
+    assert "A request" not in summary

@@ -42,6 +42,7 @@ SCREEN_COLUMNS = 80
 SCREEN_ROWS = 21  # This leaves room for a heading and the prompt.
 INCIDENT_DURATION = timedelta(minutes=5)
 MAX_EXIT_DELAY = timedelta(seconds=5)  # An older error does not explain why a unit has failed.
+MAX_LINE_DELAY = timedelta(seconds=1)  # A later line does not continue an error.
 TALKATIVE_UNITS = {"loader.service", "patch.service", SETUP_UNIT}
 """These units mention errors even when all is well, so they count only if they have failed."""
 ERROR_PATTERN = re.compile(
@@ -125,6 +126,26 @@ def print_logs(access: NodeAccess, names: Sequence[str], seconds: int, *, follow
     raise CommandError("No node's journal is left to follow.")
 
 
+def join_continued_errors(entries: list[JournalEntry]) -> list[JournalEntry]:
+    """Return the entries, with the next line added to each error that ends with a colon.
+
+    The journal has one entry for each line, but such an error is useless without its next line.
+    """
+    joined: list[JournalEntry] = []
+    open_errors: dict[tuple[str, str], int] = {}
+    for entry in entries:
+        origin = (entry.node, entry.source)
+        index = None if entry.failed_unit else open_errors.pop(origin, None)
+        if index is not None and entry.time - joined[index].time <= MAX_LINE_DELAY:
+            message = f"{joined[index].message}\n{entry.message}"
+            joined[index] = joined[index]._replace(message=message)
+            continue
+        if entry.message.endswith(":") and ERROR_PATTERN.search(entry.message):
+            open_errors[origin] = len(joined)
+        joined.append(entry)
+    return joined
+
+
 def find_errors(entries: list[JournalEntry]) -> list[JournalEntry]:
     """Return the entries that look like errors, oldest first.
 
@@ -134,7 +155,7 @@ def find_errors(entries: list[JournalEntry]) -> list[JournalEntry]:
     errors = []
     last_entries: dict[tuple[str, str], JournalEntry] = {}
     last_errors: dict[tuple[str, str], JournalEntry] = {}
-    for entry in entries:
+    for entry in join_continued_errors(entries):
         if entry.failed_unit:
             last_error = last_errors.get((entry.node, entry.failed_unit))
             is_explained = last_error and entry.time - last_error.time <= MAX_EXIT_DELAY
