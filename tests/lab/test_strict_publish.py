@@ -40,7 +40,7 @@ def test_strict_publish_succeeds_for_good_version_and_fails_for_one_that_is_roll
         assert_names(publish_strictly(lab, code=2), "maintenance off")
         run_slow_command("maintenance", "off", CLUSTER)
 
-        assert_names(publish_strictly(lab, code=1), "failed", "redis-server")
+        assert_names(publish_strictly(lab, code=1), "failed", "redis-server", "serves again")
         lab.wait_until_active("node1")
         assert ask_redis_for_client_limit(lab) == "123"
 

@@ -14,7 +14,8 @@ from deploy.operations.change.apply_release import (
 )
 from deploy.operations.change.eligibility import describe_imminent_failback
 from deploy.operations.change.failing_standbys import FailingStandbys, describe_failing_standbys
-from deploy.status.explaining.hints import find_remedy, format_hint
+from deploy.status.explaining.failed_migration import find_rollout_remedy
+from deploy.status.explaining.hints import capitalize, find_remedy
 from deploy.status.explaining.lab_memory import (
     describe_memory_shortage,
     is_lab_full,
@@ -106,7 +107,11 @@ class RolloutMonitor:
         lacks_memory = self.has_seen_full_lab or (self.is_lab and is_lab_nearly_full())
         if lacks_memory and not self.is_complete(view, release):
             lines.append(f"The rollout has not finished. {describe_memory_shortage()}")
-        return "\n".join(lines) or explain_failed_version(view, release)
+        return "\n".join(lines) or self.explain_failed_version(view, release)
+
+    def explain_failed_version(self, view: ClusterView, release: Release) -> str | None:
+        """Return why the version has failed and what to do, or None if it has not."""
+        return explain_failed_version(view, release)
 
     def is_complete(self, view: ClusterView, release: Release) -> bool:
         """Print progress, and return whether the rollout has ended in a success."""
@@ -161,7 +166,9 @@ class RolloutMonitor:
             if judge_version(node, version) == VersionState.INSTALLED:
                 self.progress.report(node.node, f"version {version} is installed")
                 self.print_hidden_changes(node)
-            else:
+            elif (
+                not node.failed_rollout_node
+            ):  # All nodes repeat a failure. `has_failed` prints it.
                 self.progress.report(node.node, node.rollout_message or "")
         self.progress.report("action needed", describe_needed_action(view))
 
@@ -268,10 +275,14 @@ def explain_failed_version(view: ClusterView, release: Release) -> str | None:
     """Return why the version of the service in a release has failed and what to do, or None."""
     for node in view.nodes:
         if has_version_failed(node, release.application):
-            reason = node.get_reason_fields("application_due")
-            hint = format_hint(reason, node.failed_rollout_node or node.node)
-            return f"The rollout has stopped, because {node.rollout_message}{hint}."
+            return describe_stopped_rollout(view, node)
     return None
+
+
+def describe_stopped_rollout(view: ClusterView, report: NodeView, journal: str = "") -> str:
+    """Return the failure that a node reports and what to do, given the errors in the journal."""
+    remedy = capitalize(find_rollout_remedy(report, view.nodes, journal))
+    return f"The rollout has stopped, because {report.rollout_message}. {remedy}."
 
 
 def describe_hidden_changes(node: NodeView) -> str | None:

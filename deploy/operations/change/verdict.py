@@ -1,7 +1,8 @@
 """Wait until a release of `publish` or `azure up` is in effect, and give their common verdict.
 
 A release is in effect when its version and its agent have passed their trials, and clients are
-served. Nodes that are down or drained get the release later.
+served. Nodes that are down or drained get the release later. If the version fails, the wait ends
+when the old version serves again.
 """
 
 import socket
@@ -20,6 +21,7 @@ from deploy.operations.change.apply_release import (
     report_result,
     wait_for_publication,
 )
+from deploy.operations.change.failed_version import Fallback
 from deploy.operations.change.rollout_holds import (
     find_rollout_hold,
     find_update_obstacle,
@@ -153,6 +155,7 @@ class ReleaseMonitor(RolloutMonitor):
         self.obstacle_deadline: float | None = None
         self.has_seen_no_obstacle = False
         self.updating_nodes: set[str] = set()
+        self.fallback = Fallback(session)
 
     def build_request(self) -> ChangeRequest:
         """Return a request that waits for the nodes that take part in the rollout."""
@@ -196,7 +199,8 @@ class ReleaseMonitor(RolloutMonitor):
         """Return whether waiting is useless. Unlike the other methods, this sees every poll."""
         self.observe_missing_nodes(view, release)
         self.observe_obstacle(view, release)
-        return bool(self.obstacle) or super().has_failed(view, release)
+        has_failed = bool(self.obstacle) or super().has_failed(view, release)
+        return not self.fallback.is_awaited(view, release) and has_failed
 
     def explain_failure(self, view: ClusterView, release: Release) -> str | None:
         """Return why the release is not in effect on all nodes and what to do, or None."""
@@ -214,6 +218,11 @@ class ReleaseMonitor(RolloutMonitor):
                 f" finish now. {self.obstacle}"
             )
         return super().explain_failure(view, release)
+
+    def explain_failed_version(self, view: ClusterView, release: Release) -> str | None:
+        """Return why the version has failed, which one serves now and what to do, or None."""
+        lines = self.fallback.describe(view, release)
+        return "\n".join(lines) or super().explain_failed_version(view, release)
 
     def report_updates(self, view: ClusterView, release: Release) -> None:
         """Print how far each node has got with the agent, if it had anything to do."""

@@ -35,7 +35,10 @@ IN_MESSAGE = ""
 """Marks a code whose remedy depends on details, so that the agent puts it into the message."""
 
 REMEDY_BY_CODE = {
-    "application_failed": PUBLISH_CORRECTION,
+    "application_failed": (
+        f"{READ_LOGS}. Unless a migration has failed, correct or restore your files, and run"
+        f" {PUBLISH_COMMAND}"
+    ),
     "application_held_back": (
         "start {peer}, or open `cluster_port` in its firewall. Going on without it is a risk: if"
         " this version cuts off another node, the cluster loses its majority and stops serving."

@@ -10,6 +10,7 @@ from agent.installer.description import CHECK_UNIT
 from agent.service.failures import WORKER_ADVICE, describe_crashes
 from agent.service.systemd import DISK_UNIT
 from agent.util.node_warning import NodeWarning
+from deploy.status.explaining.failed_migration import find_rollout_remedy
 from deploy.status.explaining.hints import (
     READ_LOGS,
     RUN_CHECK,
@@ -315,7 +316,7 @@ def _find_rollout_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
             # Every node repeats the failure, so show only one.
             reported_failures.add(failed_node)
             message = f"The rollout has stopped, because {escape_backticks(node.rollout_message)}"
-            remedy = find_remedy(reason, failed_node)
+            remedy = find_rollout_remedy(node, nodes)
             yield Problem(Priority.NODE_FAULT, message, remedy, (failed_node,))
         else:
             yield _convert_reason(Priority.WARNING, node, node.rollout_message, reason)
