@@ -41,3 +41,5 @@ class NodeService(NamedTuple):
     """The places whose content may stay behind on a node when the service moves."""
     parts: Mapping[str, list[str]] = {}
     """The parts of each source, archive or setup file that is too large for one download."""
+    build_id: str = ""
+    """A digest of the operator's files and packages, by which `migrate-once` knows a build."""

@@ -12,6 +12,7 @@ from agent.util.unit_properties import parse_show_output
 UNIT_DIR = "/etc/systemd/system"
 CHECK_PROGRAM_PATH = "/usr/local/lib/active-passive/service-check.py"
 CHECK_TEXT_PATH = "/usr/local/lib/active-passive/check"
+BUILD_ID_PATH = "/usr/local/lib/active-passive/build-id"
 CHECK_FAILURE_PATH = "/run/bootstrap/check.failed"  # The agent reads this as `Paths.check_failure`.
 CHECK_UNIT_PATH = f"{UNIT_DIR}/{CHECK_UNIT}"
 DROP_IN_NAME = "service-of-cluster.conf"
@@ -151,7 +152,7 @@ def render_unit_files(
     Each unit gets a drop-in that stops it when the node becomes passive. If the operator has
     configured a check that the service answers, a unit and a program to run it are added too.
     """
-    texts = {}
+    texts = {BUILD_ID_PATH: f"{service.build_id}\n"}
     for unit in units.to_enable:
         # For a SysV init script, the drop-in also makes systemd notice when the daemon exits.
         is_init_script = unit["SourcePath"].startswith("/etc/init.d/")

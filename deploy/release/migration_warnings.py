@@ -47,6 +47,12 @@ LAUNCHER_PATTERN = re.compile(
 )
 """Matches programs that always run their arguments. Any other program may decide not to."""
 
+SCRIPT_RUNNERS = frozenset(("bun", "composer", "npm", "pnpm", "yarn"))
+"""These programs run a script of the project by its name, as in `npm run migrate`."""
+MIGRATION_SCRIPT_PATTERN = re.compile(
+    r"((db|prisma)[:_-])?migrat(e|ions?)([:_-](db|deploy|latest|prod|production|run|up))?"
+)
+
 RECIPE_PROGRAM = "migrate-once"
 
 
@@ -72,7 +78,8 @@ def find_migration(command_line: str) -> str | None:
         [PurePosixPath(word).name for word in words] for words in split_commands(command_line)
     ]
     program = next(iter(commands[0]), "")
-    if program not in MIGRATION_COMMANDS and not LAUNCHER_PATTERN.fullmatch(program):
+    is_known = program in MIGRATION_COMMANDS or program in SCRIPT_RUNNERS
+    if not is_known and not LAUNCHER_PATTERN.fullmatch(program):
         return None
     for words in commands:
         if RECIPE_PROGRAM in words or PREVIEW_OPTIONS.intersection(words):
@@ -81,4 +88,15 @@ def find_migration(command_line: str) -> str | None:
             for subcommand in MIGRATION_COMMANDS.get(tool, ()):
                 if f" {subcommand} " in f" {' '.join(words[position + 1 :])} ":
                     return f"{tool} {subcommand}"
+            if tool in SCRIPT_RUNNERS and (script := find_script_name(words[position + 1 :])):
+                return f"{tool} run {script}"
     return None
+
+
+def find_script_name(arguments: list[str]) -> str | None:
+    """Return the script that the arguments of a program such as npm name, if it migrates."""
+    names = [word for word in arguments if not word.startswith("-")]
+    for subcommand in ("run", "run-script"):
+        if subcommand in names:
+            names = names[names.index(subcommand) + 1 :]
+    return names[0] if names and MIGRATION_SCRIPT_PATTERN.fullmatch(names[0]) else None

@@ -17,8 +17,8 @@ from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "fb3aadc11caa02a8f625e021f272126888d54171f53a8f65e796449eeb7ade84",
-    CHECK_ENTRY_MODULE: "1bca4fbac1b6e5852fc524187c980368915d13d84377cb698182d1afdf17023f",
+    INSTALLER_ENTRY_MODULE: "43fd6766286eb609222738c03271889dd59b7ee3101c5e42bc5ff58a4a24bae9",
+    CHECK_ENTRY_MODULE: "157eea86817672c3707bfedc8b61e0fbfa5bcd93cdd74d750e195e5293815d90",
 }
 """The hashes of the bundled programs, recorded here so that their test needs no Git history."""
 EXAMPLES = ("billing", "container", "mariadb", "postgresql", "sftp", "shop")

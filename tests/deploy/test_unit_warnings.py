@@ -67,6 +67,9 @@ def test_plan_and_publish_warn_and_succeed(app, run_cli):
         "/usr/bin/php bin/console doctrine:migrations:migrate --no-interaction",
         "/usr/bin/env NODE_ENV=production npx prisma migrate deploy",
         "/opt/billing/node_modules/.bin/knex migrate:latest",
+        "/usr/bin/npm run migrate",
+        "/usr/bin/npm --prefix /opt/billing run --silent db:migrate",
+        "/usr/bin/env yarn migration:run",
         "/opt/flyway/flyway -url=jdbc:postgresql:billing migrate",
         '/usr/local/bin/migrate -database "postgres://db/billing?a=1&b=2" -path migrations up',
         "+/bin/sh -ec 'cd /opt/billing && ./manage.py migrate --check || ./manage.py migrate'",
@@ -93,6 +96,8 @@ def test_migration_before_each_start_gets_warning(command):
         "ExecStartPre=/bin/sh -c './manage.py check; echo migrate'",
         "ExecStartPre=/opt/billing/bin/rails db:migrate:status",
         "ExecStartPre=/usr/bin/npx prisma migrate status",
+        "ExecStartPre=/usr/bin/yarn prisma migrate status",
+        "ExecStartPre=/usr/bin/npm run migrate:status",
         "ExecStartPre=/usr/bin/psql --file=/opt/shop/migrate.sql",
     ],
 )

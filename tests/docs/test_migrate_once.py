@@ -5,17 +5,16 @@ tests/lab/test_migrations.py runs the script with PostgreSQL and MariaDB.
 
 import os
 import re
-import shutil
 import subprocess
 
 import pytest
 
-from tests.docs.support.documents import DOCS_DIR
+from agent.installer.units import BUILD_ID_PATH
 from tests.docs.support.examples import find_unit_errors
+from tests.docs.support.migration_recipe import PART_DIR
 from tests.support.builds import write_tree
 from tests.support.messages import assert_names
 
-PART_DIR = DOCS_DIR / "applications/parts/migrate"
 SQL_CLIENT = """\
 import sqlite3, sys
 database = sqlite3.connect(":memory:", isolation_level=None)
@@ -29,7 +28,7 @@ CREATE_MARKS = re.search(
 
 
 class Node:
-    """A directory with a build and a database, in which the script runs."""
+    """A directory with a build's ID and a database, in which the script runs."""
 
     def __init__(self, directory):
         self.directory = directory
@@ -48,12 +47,12 @@ class Node:
             check=False,
         )
 
-    def install(self, files):
-        """Replace the build, and return its ID."""
-        shutil.rmtree(self.directory / "build", ignore_errors=True)
-        write_tree(self.directory / "build", files)
-        assert self.call("identify", "build").returncode == 0
-        return (self.directory / "id").read_text()
+    def install(self, build):
+        (self.directory / "id").write_text(f"{build}\n")
+
+    def add_mark(self, build, state, begun_at):
+        statement = "INSERT INTO migrate_once.marks VALUES " + repr((build, "", state, begun_at))  # noqa: S608
+        subprocess.run([*self.client.split(), statement], cwd=self.directory, check=True)
 
     def migrate(self, script=":"):
         return self.call("run", "sh", "-c", f"echo >> runs; {script}")
@@ -70,24 +69,17 @@ class Node:
 @pytest.fixture
 def node(tmp_path):
     node = Node(tmp_path)
-    node.install({"app": "first"})
+    node.install("first")
     return node
 
 
 def test_old_build_starts_without_its_tool_after_a_new_build_has_failed(node):
     assert node.migrate().returncode == 0
-    node.install({"app": "second"})
+    node.install("second")
     assert node.migrate("exit 3").returncode == 1
-    node.install({"app": "first"})
+    node.install("first")
     assert node.migrate().returncode == 0
     assert node.count_runs() == 2
-
-
-def test_start_does_not_read_the_build(node):
-    node.migrate()
-    shutil.rmtree(node.directory / "build")
-    assert node.migrate().returncode == 0
-    assert node.count_runs() == 1
 
 
 @pytest.mark.parametrize(
@@ -118,12 +110,52 @@ def test_failure_shows_the_error_of_the_tool_and_the_command_that_clears_the_mar
     assert node.migrate().returncode == 0
 
 
-def test_changed_build_runs_after_a_failure_but_a_changed_command_does_not(node):
-    node.migrate("exit 3")
+@pytest.mark.parametrize("failure", ["exit 3", "kill -KILL $PPID"])
+def test_no_other_build_or_command_runs_until_the_mark_is_cleared(node, failure):
+    node.migrate(failure)
     assert node.migrate(": --verbose").returncode == 1
+    node.install("unrelated")
+    refusal = node.migrate()
+    assert refusal.returncode == 1
     assert node.count_runs() == 1
-    node.install({"app": "corrected"})
+    node.clear_mark(refusal)
     assert node.migrate().returncode == 0
+    assert node.count_runs() == 2
+
+
+def test_command_for_an_earlier_failure_does_not_clear_a_later_one(node):
+    earlier = node.migrate("exit 3")
+    node.clear_mark(earlier)
+    node.install("second")
+    node.migrate("exit 3")
+    node.clear_mark(earlier)
+    assert node.migrate().returncode == 1
+
+
+def test_mark_that_0_17_1_has_left_before_a_success_stops_only_its_own_build(node):
+    node.add_mark("failed", "begun", "2026-01-01 10:00:00")
+    node.add_mark("corrected", "done", "2026-01-01 11:00:00")
+    assert node.migrate().returncode == 0
+    node.install("failed")
+    assert node.migrate().returncode == 1
+
+
+def test_one_command_clears_all_marks_that_0_17_1_has_left_since_the_last_success(node):
+    node.add_mark("serving", "done", "2026-01-01 10:00:00")
+    node.add_mark("failed", "begun", "2026-01-01 10:00:00")
+    node.add_mark("repeated", "begun", "2026-01-01 12:00:00")
+    refusal = node.migrate()
+    assert_names(refusal.stderr, "'failed'", "'repeated'")
+    node.clear_mark(refusal)
+    assert node.migrate().returncode == 0
+
+
+def test_failure_counts_although_the_clock_was_set_back(node):
+    node.add_mark("serving", "done", "2999-01-01 10:00:00")
+    node.migrate("exit 3")
+    node.install("unrelated")
+    assert node.migrate().returncode == 1
+    assert node.count_runs() == 1
 
 
 def test_each_command_of_a_unit_runs_once(node):
@@ -140,41 +172,15 @@ def test_tool_does_not_run_if_the_marks_cannot_be_read(node, failure):
     assert node.count_runs() == 0
 
 
-def test_id_changes_with_any_file_name_or_link_but_not_with_python_caches(node):
-    build = {"app": "a", "vendor/django/0001.py": "b", "current": "-> app"}
-    builds = [
-        build,
-        build | {"vendor/django/0001.py": "c"},
-        build | {"vendor/django/0002 new.py": ""},
-        build | {"current": "-> vendor"},
-        {"renamed": "a", "vendor/django/0001.py": "b", "current": "-> app"},
-    ]
-    assert len(set(map(node.install, builds))) == len(builds)
-    assert node.install(build | {"__pycache__/app.pyc": "d", "uploads": None}) == node.install(
-        build
-    )
+def test_tool_does_not_run_without_the_id_that_the_installer_writes(node):
+    assert BUILD_ID_PATH in (PART_DIR / "migrate-once").read_text()
+    (node.directory / "id").unlink()
+    assert node.migrate().returncode == 2
+    assert node.count_runs() == 0
 
 
-def test_wrong_path_of_the_build_is_refused_and_leaves_no_old_id(node):
-    result = node.call("identify", "build", "biuld")
-    assert result.returncode == 2
-    assert_names(result.stderr, "biuld")
-    result = node.migrate()
-    assert result.returncode == 2
-    assert_names(result.stderr, "migrate-once identify")
-
-
-@pytest.mark.parametrize(
-    ("path", "is_accepted"), [(".", True), ("..", True), ("build", True), ("../node-2", False)]
-)
-def test_id_of_a_path_that_is_unrelated_to_the_working_directory_is_refused(
-    tmp_path, path, is_accepted
-):
-    write_tree(tmp_path, {"node/build/app": "", "node-2/settings": ""})
-    node = Node(tmp_path / "node")
-    assert node.call("identify", path).returncode == 0
-    assert node.migrate().returncode == (0 if is_accepted else 2)
-    assert node.count_runs() == is_accepted
+def test_setup_script_that_still_calls_identify_succeeds(node):
+    assert node.call("identify", "/opt/billing").returncode == 0
 
 
 def test_missing_program_is_refused_and_leaves_no_mark(node):

@@ -1,14 +1,20 @@
 """A project that follows docs/recipes.md keeps its data and its clients in a deploy."""
 
+import os
+import pty
 import re
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
-from deploy.lab import LOAD_BALANCER_IP
+from deploy.lab import LAB_STATE_DIR, LOAD_BALANCER_IP
+from tests.docs.support.migration_recipe import read_script_with_identify
 from tests.lab.support.disk_lab import SLOW_SECONDS, run_script, succeeds
 from tests.lab.support.example_pages import add_settings, read_blocks, run_block, stop_service
 from tests.lab.support.local_changes import assert_no_local_changes
@@ -25,8 +31,9 @@ from tests.lab.support.migrating_app import (
     set_migration_line,
     wait_for_page,
 )
-from tests.lab.support.service_lab import run_slow_command
+from tests.lab.support.service_lab import CHECKOUT, run_slow_command
 from tests.support.builds import write_tree
+from tests.support.messages import assert_names
 
 # tests/docs/test_migrate_once.py checks the script's rules without a lab.
 pytestmark = pytest.mark.long
@@ -40,6 +47,8 @@ ADD_COLOR = "ALTER TABLE items ADD COLUMN color VARCHAR(9) DEFAULT 'red'"
 DOUBLE_PRICES = "UPDATE items SET price = price * 2"
 ADD_UNIQUE_INDEX = "CREATE UNIQUE INDEX names ON items (name)"  # Two items have the same name.
 PSQL = "runuser -u postgres -- psql -At billing --command"
+CLEAR_COMMAND_PATTERN = r"active-passive shell active -- .*DELETE.*"
+RECOVERY_LINK = "docs/recipes.md#if-a-migration-fails"
 
 # The manual advised these lines up to version 0.17.0.
 OLD_RECIPE = """\
@@ -148,7 +157,7 @@ def restore_dump_and_migrate(lab, query_command):
 
 def find_clear_command():
     """Return the newest command that `logs` advises for clearing a mark."""
-    return re.findall(r"active-passive shell active -- .*DELETE.*", run_slow_command("logs"))[-1]
+    return re.findall(CLEAR_COMMAND_PATTERN, run_slow_command("logs"))[-1]
 
 
 @with_no_lab
@@ -196,16 +205,76 @@ def test_old_version_serves_after_failed_deploys_with_alembic(tmp_path, monkeypa
         wait_for_page(lab, "reverted 100 red")
 
 
+def publish_in_terminal(lab):
+    """Run a `publish` that must fail, and return what its terminal shows."""
+    options = (f"--cluster={LAB_STATE_DIR}", f"--config={lab.config}")
+    command = [sys.executable, "-m", "deploy", "publish", *options]
+    reader, writer = pty.openpty()
+    streams = {"stdin": subprocess.DEVNULL, "stdout": writer, "stderr": writer}
+    output = b""
+    with subprocess.Popen(
+        command, cwd=CHECKOUT, env=os.environ | {"TERM": "dumb"}, **streams
+    ) as run:
+        os.close(writer)
+        with suppress(OSError):  # Linux ends the output of a closed terminal with EIO.
+            while chunk := os.read(reader, 4096):
+                output += chunk
+    os.close(reader)
+    screen = output.decode().replace("\r\n", "\n")
+    print(screen, flush=True)
+    assert run.returncode == 1
+    return screen
+
+
+@with_no_lab
+def test_half_failed_migration_changes_the_data_once(tmp_path, monkeypatch):
+    """The cluster begins with the files of 0.17.1's recipe, and the second build has today's."""
+    lab = create_alembic_lab(tmp_path, monkeypatch)
+    script, setup = Path("migrate-once"), Path("setup.sh")
+    new_recipe = {path.name: path.read_text() for path in (script, setup)}
+    script.write_text(read_script_with_identify())
+    setup.write_text(f"{setup.read_text()}migrate-once identify /opt/billing\n")
+    with lab.run():
+        wait_for_page(lab, "first 100")
+        write_tree(Path.cwd(), new_recipe)
+        change_build("second", PRICE)
+        lab.publish()
+        assert fetch_page().body == b"second 100"
+
+        change_build("third", PRICE, render_alembic_migration(2, DOUBLE_PRICES, ADD_UNIQUE_INDEX))
+        screen = publish_in_terminal(lab)
+        assert fetch_page().body == b"second 200"
+        assert_names(screen, "serves again", "could not create unique index", RECOVERY_LINK)
+        assert "active-passive publish" not in screen
+
+        # A colleague's pipeline deploys a change that has nothing to do with the migration.
+        change_build("unrelated", PRICE)
+        output = lab.publish(code=1)
+        assert fetch_page().body == b"second 200"
+        assert_names(output, "serves again", RECOVERY_LINK)
+        assert "DELETE" not in output
+        assert "active-passive publish" not in output
+
+        # The operator undoes the committed statement, and removes the cause of the failure.
+        summary = run_slow_command("logs").partition("The latest errors")[2]
+        clear_mark = re.search(CLEAR_COMMAND_PATTERN, summary)[0]
+        assert clear_mark in screen
+        repair = "UPDATE items SET price = 100, name = ctid"
+        run_block(f"active-passive shell active -- {PSQL} '{repair}'")
+        assert "DELETE 1" in run_block(clear_mark)
+        lab.publish()
+        assert fetch_page().body == b"unrelated 200"
+
+
 @with_no_lab
 def test_project_with_the_old_recipe_switches_and_survives_a_crash_in_a_migration(
     tmp_path, monkeypatch
 ):
     lab = create_alembic_lab(tmp_path, monkeypatch)
-    names = ("cluster.toml", "setup.sh", "billing.service", "create-database.sql")
+    names = ("cluster.toml", "billing.service", "create-database.sql")
     new_recipe = {name: Path(name).read_text() for name in names}
     old_recipe = {
         "cluster.toml": re.sub(r', "migrate"|.*migrate-once.*', "", new_recipe["cluster.toml"]),
-        "setup.sh": new_recipe["setup.sh"].partition("migrate-once")[0],
         "billing.service": OLD_RECIPE + UNIT.format(port=8080),
         "create-database.sql": new_recipe["create-database.sql"].partition("-- The marks")[0],
     }

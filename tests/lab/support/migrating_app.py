@@ -7,12 +7,12 @@ from pathlib import Path
 from deploy.lab import LOAD_BALANCER_IP
 from deploy.status.reading.fetch import fetch_url
 from tests.docs.support.documents import DOCS_DIR
+from tests.docs.support.migration_recipe import PART_DIR
 from tests.lab.support.disk_lab import SLOW_SECONDS
 from tests.lab.support.example_pages import add_settings, create_example_lab, read_blocks
 from tests.support.builds import write_tree
 
 RECIPES = DOCS_DIR / "recipes.md"
-PART_DIR = DOCS_DIR / "applications/parts/migrate"
 ALEMBIC_PACKAGES = ("python3-psycopg2", "python3-alembic")
 DJANGO_PACKAGES = ("python3-psycopg2", "python3-django", "nginx")
 
@@ -52,15 +52,9 @@ def create_application_lab(database, tmp_path, monkeypatch, *, server_port=8080)
     """Change into a project that follows the recipe with Django's command, and return its lab."""
     lab = create_example_lab(database, tmp_path, monkeypatch)
     lab.period_seconds = 6
-    _, identify, settings, dependency = read_blocks("Create and migrate the database", RECIPES)
+    _, settings, dependency = read_blocks("Create and migrate the database", RECIPES)
     shutil.copy(PART_DIR / "migrate-once", ".")
     shutil.copytree(PART_DIR / database, ".", dirs_exist_ok=True)
-    script = Path("setup.sh")
-    if script.exists():
-        script.write_text(script.read_text() + identify)
-        settings = re.sub(r"(?m)^setup = .*", "", settings)
-    else:
-        script.write_text(f"#!/bin/sh\n{identify}")
 
     text = lab.config.read_text()
     text = re.sub(r"(?m)^ports = .*", 'ports = ["8080"]', text)
