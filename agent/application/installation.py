@@ -16,10 +16,13 @@ from agent.application.manifest import list_application_files
 from agent.application.setup_result import find_setup_problem
 from agent.application.state import ApplicationStage, ApplicationState
 from agent.config.installed_secrets import read_setup_checksums
+from agent.data.unlisted import UnlistedData
+from agent.installer.description import UNLISTED_FILE_NAME
 from agent.protocol.rollout_reason import RolloutReason
 from agent.service.records import known_units, linked_units
 from agent.service.systemd import ACTIVE_TARGET
 from agent.util.files import read_optional_text, write_atomic
+from agent.util.json_codec import read_json
 from agent.util.paths import Paths
 from agent.util.reason import Reason
 from agent.util.systemctl import run_systemd_command, start_unless_running, try_systemctl
@@ -62,6 +65,15 @@ def find_failed_setup(paths: Paths, state: ApplicationState) -> FailedSetup | No
     if not is_version_selected(paths, state):
         version = (read_optional_text(paths.config_dir / "setup.version") or "").strip()
     return FailedSetup(version, is_retry_running=(paths.config_dir / "setup.tries").exists())
+
+
+def read_refused_places(paths: Paths) -> UnlistedData | None:
+    """Return the places for which the installer has last refused a version, or None."""
+    problem = find_setup_problem(paths)
+    if problem is None or problem.cause is None:  # Only the installer's own refusals have a cause.
+        return None
+    data: UnlistedData | None = read_json(paths.config_dir / UNLISTED_FILE_NAME, UnlistedData)
+    return data
 
 
 def find_application_error(paths: Paths, state: ApplicationState) -> RolloutReason | None:
@@ -162,7 +174,7 @@ def select_application_version(paths: Paths, state: ApplicationState) -> None:
     # replaced, because a node without any list counts as ready to become active.
     if (paths.config_dir / "setup.done").exists():
         paths.setup_checksums.unlink(missing_ok=True)
-    for name in ("setup.done", "setup.failed"):
+    for name in ("setup.done", "setup.failed", UNLISTED_FILE_NAME):
         (paths.config_dir / name).unlink(missing_ok=True)
     version_hash = state.version[-VERSION_HASH_DIGITS:]
     write_atomic(paths.config_dir / "setup.version", f"{version_hash}\n", sync=True)

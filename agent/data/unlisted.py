@@ -11,7 +11,7 @@ EVIDENCE_TEXTS = {
     "declared": "a unit names it in StateDirectory= or ReadWritePaths=",
     "packaged": "the package of a server keeps its state there",
     "owned": "it belongs to an account of the service",
-    "writable": "every account may write to it",
+    "writable": "the service may write to it",
     "volume": "a container has it as a volume",
     "written": "the service has written to it",
 }
@@ -52,6 +52,17 @@ class UnlistedData(NamedTuple):
             each for each in self.places if not is_inside_any(PurePosixPath(each.path), listed)
         ]
         return data._replace(places=tuple(places))
+
+
+def select_outermost_places(places: Iterable[UnlistedPlace]) -> tuple[UnlistedPlace, ...]:
+    """Return the places in order, without those that another one would take to the shared disk."""
+    by_path = {place.path: place for place in places}
+    shareable = {path for path, place in by_path.items() if place.can_be_shared}
+    return tuple(
+        place
+        for path, place in sorted(by_path.items())
+        if shareable.isdisjoint(map(str, PurePosixPath(path).parents))
+    )
 
 
 def format_lines_to_paste(data: UnlistedData) -> list[str]:

@@ -3,7 +3,6 @@
 import contextlib
 import re
 from collections.abc import Collection
-from difflib import get_close_matches
 from pathlib import Path
 
 from agent.disk.directories_conf import read_directories_conf
@@ -15,8 +14,7 @@ from agent.util.refusal import RefusalError, parse_refusal
 DISK_PROGRAM = ("/usr/bin/python3", "-B", "/etc/bootstrap/disk.py")
 DISK_EXIT_REFUSED = 2
 OWNER_LISTS = {USER: ".owners", GROUP: ".groups"}  # agent/disk/owners.py writes these.
-TYPO_SIMILARITY = 0.8
-VAR_LIB = Path("/var/lib")
+DYNAMIC_STATE_PARENT = "/var/lib/private"
 
 
 def has_shared_disk() -> bool:
@@ -37,32 +35,6 @@ def read_ids_on_shared_disk() -> dict[str, dict[str, int]]:
             entries = re.findall(r"^(\d+) (\S+)$", text, re.MULTILINE)
             ids[kind] = {name: int(number) for number, name in entries}
     return ids
-
-
-def list_unshared_data_directories(parent: Path, shared_directories: Collection[str]) -> list[Path]:
-    """Return the subdirectories of `parent` that look like a server's data, but are not shared.
-
-    A server's data, such as /var/lib/mysql, belongs to a user other than root. A directory counts
-    as shared if it, or a directory inside it, is to be kept on the shared disk.
-    """
-    return [
-        path
-        for path in sorted(parent.glob("*"))
-        if path.is_dir()
-        and path.lstat().st_uid != 0
-        and not any(Path(name).is_relative_to(path) for name in shared_directories)
-    ]
-
-
-def find_similarly_named_directory(
-    missing: Path, shared_directories: Collection[str]
-) -> Path | None:
-    """Return the data directory that a missing path is probably a misspelling of, or None."""
-    names = [
-        path.name for path in list_unshared_data_directories(missing.parent, shared_directories)
-    ]
-    matches = get_close_matches(missing.name.lower(), names, n=1, cutoff=TYPO_SIMILARITY)
-    return missing.with_name(matches[0]) if matches else None
 
 
 def list_server_units(units: ServiceUnits) -> list[UnitProperties]:
@@ -92,49 +64,10 @@ def is_named_after_unit(directory: Path, unit: UnitProperties) -> bool:
     return any(part in (unit_name, first_word, unit.get("User")) for part in directory.parts)
 
 
-def find_forgotten_data_directory(
-    var_lib: Path, units: ServiceUnits, shared_directories: Collection[str]
-) -> Path | None:
-    """Return a server's data directory in /var/lib that the operator has not shared, or None.
-
-    Only servers from Debian packages count. Their directories are recognized by name, such as
-    /var/lib/mysql for a unit with `User=mysql`.
-    """
-    existing = [path for path in map(Path, shared_directories) if path.exists()]
-    for unit in filter(is_packaged_unit, list_server_units(units)):
-        # The server's data may be shared in another place, such as /var/spool/postfix.
-        if any(is_named_after_unit(path, unit) for path in existing):
-            continue
-        for path in list_unshared_data_directories(var_lib, shared_directories):
-            if is_named_after_unit(path.relative_to(var_lib), unit):
-                return path
-    return None
-
-
 def is_named_after_custom_unit(directory: Path, units: ServiceUnits) -> bool:
     """Return whether a directory is named only after units that the operator has written."""
     matching = [unit for unit in list_server_units(units) if is_named_after_unit(directory, unit)]
     return bool(matching) and not any(map(is_packaged_unit, matching))
-
-
-def refuse_mistyped_directory(
-    directory: Path, units: ServiceUnits, shared_directories: Collection[str]
-) -> None:
-    """Raise `RefusalError` if a directory to share is missing, and another one was probably meant.
-
-    For example, the operator lists /var/lib/mariadb, but the data is in /var/lib/mysql. An empty
-    directory would then be on the shared disk, and a failover would lose the data.
-    """
-    intended = find_similarly_named_directory(directory, shared_directories)
-    # No package creates the directory of a custom unit, so its absence is no sign of a mistake.
-    if not intended and not is_named_after_custom_unit(directory, units):
-        intended = find_forgotten_data_directory(VAR_LIB, units, shared_directories)
-    if intended:
-        raise RefusalError(
-            "directory_mistyped",
-            f"{directory} does not exist, but {intended} does; correct `directories`, or list"
-            f" both. If {intended} is to stay local, create {directory} in a setup script",
-        )
 
 
 def guess_unit_for_directory(directory: Path, units: ServiceUnits) -> UnitProperties | None:
@@ -143,6 +76,8 @@ def guess_unit_for_directory(directory: Path, units: ServiceUnits) -> UnitProper
     This is the unit that the directory is named after, or else the first one that has a user. But a
     directory named after the operator's custom unit never goes to a unit from a Debian package.
     """
+    if directory.is_relative_to(DYNAMIC_STATE_PARENT):
+        return None  # systemd gives it to the unit's dynamic user at each start.
     servers = list_server_units(units)
     # Other units count only if there is no server, because a backup job often runs as another user.
     candidates = [unit for unit in servers or units.all if unit.get("User")]
@@ -162,8 +97,7 @@ def create_directory(directory: Path, unit: UnitProperties | None) -> None:
             raise RefusalError(
                 "dynamic_user",
                 f"{unit['Id']} has DynamicUser=yes, so it cannot own {directory}; share its state"
-                " directory in /var/lib/private instead, and create that in a setup script: see"
-                " docs/service.md#directories",
+                f" directory in {DYNAMIC_STATE_PARENT} instead",
             )
         group = unit["Group"]
         if not group:
@@ -181,14 +115,13 @@ def create_missing_directories(
 ) -> None:
     """Create each directory for the shared disk that no package has created.
 
-    Raises `RefusalError` if a path seems mistyped, or its owner cannot be set. But if the
-    operator's setup script has yet to run, the directory is left to that script.
+    Raises `RefusalError` if a directory's owner cannot be set. But if the operator's setup script
+    has yet to run, the directory is left to that script.
     """
     for directory in map(Path, shared_directories):
         if directory.exists():
             continue
         try:
-            refuse_mistyped_directory(directory, units, shared_directories)
             create_directory(directory, guess_unit_for_directory(directory, units))
         except (RefusalError, ProgramError) as error:
             if not before_setup_script:

@@ -38,7 +38,7 @@ def create_placeholder_directories(
 ) -> None:
     """Create the placeholders' missing directories in the local copies of the shared directories.
 
-    A missing shared directory is not created here, because its absence may show a mistyped path.
+    A missing shared directory is not created here, because it may need another owner than root.
     """
     if os.path.ismount(MOUNT_POINT):
         return  # The shared directories show the service's live data.

@@ -82,11 +82,6 @@ def find_operational_gaps(plan: Plan, release: Release | None) -> Iterator[str]:
         yield "Without `notify`, nobody is told about a failover or an outage."
     elif PLACEHOLDER_URL_PATTERN.match(settings.notify):
         yield "Nobody is told about an outage, because `notify` is only an example. Set your own."
-    if settings.service and settings.disk_gib and not settings.service.directories:
-        yield (
-            "Without `directories` in [service], only data below /srv/active is on the shared"
-            " disk. All other data stays behind in a failover."
-        )
     if settings.service and not settings.service.check:
         yield "Without `check` in [service], a service that hangs causes no failover."
     if not settings.patch_window:

@@ -1,21 +1,27 @@
-"""Tests for the advice on data that a failover would leave on the active node's own disk.
+"""Tests for the search for unlisted data on a node that serves, and for the node's report.
 
 The service is a real process. tests/lab/test_local_data.py tries Debian's packages.
 """
 
+import json
 import os
+import shutil
 import subprocess
+import sys
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 
 import pytest
 
+from deploy.release.application import build_program
+from deploy.release.bundle import SEARCH_ENTRY_MODULE
 from tests.agent.support import loader
 from tests.agent.support.fake_systemd import write_program
 from tests.support.messages import assert_names
 
 SERVICE_USER_ID = 4321
+OWN_UNIT = "Id=shop.service\nFragmentPath=/etc/systemd/system/shop.service\n"
+CONFINED_UNIT = f"{OWN_UNIT}ProtectSystem=strict\n"
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root to give files away")
 
@@ -27,6 +33,7 @@ class Node:
         self.root = root
         self.stack = stack
         self.paths = loader.Paths(str(root))
+        self.record = loader.DataRecord()
 
     def write(self, name, text="", *, owned_from=None):
         """Write a file. The service's user gets the path `owned_from` and all down to the file."""
@@ -38,6 +45,14 @@ class Node:
                 os.chown(part, SERVICE_USER_ID, -1)
         return path
 
+    def install(self, directories=(), **table):
+        table = {"units": ["shop.service"], "directories": list(directories), **table}
+        self.write("/etc/bootstrap/setup/service.json", json.dumps(table))
+        os.utime(self.write("/etc/bootstrap/setup.done"), (1000, 1000))
+
+    def set_unit(self, properties):
+        self.write("/run/shown", properties)
+
     def share(self, directory):
         drop_in = "/etc/systemd/system/active-disk.service.d/directories.conf"
         self.write(drop_in, f"X-Stored={directory}\n")
@@ -48,88 +63,99 @@ class Node:
         process = subprocess.Popen(["sleep", "60"], pass_fds=descriptors, user=user)
         self.stack.callback(process.wait)
         self.stack.callback(process.kill)
+        (self.root / "proc").mkdir(exist_ok=True)
+        (self.root / f"proc/{process.pid}").symlink_to(f"/proc/{process.pid}")
         self.write("/sys/fs/cgroup/active.slice/shop.service/cgroup.procs", f"{process.pid}\n")
+
+    def demote(self):
+        self.paths.start_allowed_flag.unlink()
+        self.paths.probe.unlink()
 
     def advise(self, **options):
         return loader.advise_on_local_data(self.paths, **options)
 
+    def report(self):
+        """Return what the agent would publish now."""
+        loader.read_cached_profile.cache_clear()
+        if self.paths.start_allowed_flag.exists():
+            self.record = self.record._replace(is_search_owed=True)
+        self.record, report = loader.review_local_data(self.paths, self.record)
+        return report
+
+    def list_places(self):
+        data = self.report().data
+        return data.paths if data else []
+
 
 @pytest.fixture
 def node(tmp_path, monkeypatch):
-    monkeypatch.setattr(loader, "CGROUP_ROOT", tmp_path / "sys/fs/cgroup")
     with ExitStack() as stack:
-        node = Node(tmp_path, stack)
-        node.write("/etc/bootstrap/service", "shop.service\nactive-disk.service\n")
-        node.write("/etc/bootstrap/setup/service.json")
+        node = Node(tmp_path / "node", stack)
+        write_program(tmp_path / "systemctl", f"cat {node.root}/run/shown")
+        monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+        node.install(local_directories=[])
+        node.set_unit(f"{CONFINED_UNIT}User=shop\n")
+        node.write("/etc/passwd", f"shop:x:{SERVICE_USER_ID}:1::/home/shop:/bin/sh\n")
         node.write("/run/bootstrap/groups", "/active.slice\n")
-        os.utime(node.write("/run/bootstrap/starts"), (1000, 1000))
+        node.write("/run/bootstrap/starts")
+        node.write("/var/www/html/probe.html")
         yield node
 
 
-def test_advice_has_whole_line_with_directories_that_are_already_shared(node):
-    node.share("/var/lib/mysql")
-    files = [node.write("/var/lib/mysql/ibdata1"), node.write("/var/lib/samba/private/a.tdb")]
-    node.start_service(*files, user=0)
-    _, finding, instruction, setting = node.advise()
-    assert_names(finding, "/var/lib/samba", "private/a.tdb")
-    assert_names(instruction, "[service]", "cluster.toml")
-    assert setting == '  directories = ["/var/lib/mysql", "/var/lib/samba"]'
-
-
-def test_cluster_without_disk_is_told_to_add_one(node):
-    node.write("/etc/bootstrap/service", "shop.service\n")
-    node.start_service(node.write("/data/orders"))
-    assert {'  directories = ["/data"]', "  disk_gib = 64"} <= set(node.advise())
-
-
-def test_hand_written_service_is_told_how_to_share_a_directory_without_the_table(node):
-    (node.paths.config_dir / "setup/service.json").unlink()
-    node.start_service(node.write("/data/orders"))
-    *_, line, hint = node.advise()
-    assert line == '  directories = ["/data"]'
-    assert "docs/setup-scripts.md" in hint
-
-
-def test_state_directory_of_service_user_is_named_before_anything_is_written(node):
-    node.write("/var/lib/redis/old", owned_from="/var/lib/redis").unlink()
-    node.start_service()
-    assert node.advise()[-1] == '  directories = ["/var/lib/redis"]'
+def test_lines_to_paste_keep_what_is_listed_already(node):
+    node.install(["/var/lib/mysql"], local_directories=["/opt/cache"])
+    names = ["/var/lib/mysql/ibdata1", "/opt/cache/a", "/var/lib/samba/private/a.tdb"]
+    node.start_service(*map(node.write, names), user=0)
+    lines = node.advise()
+    assert '  directories = ["/var/lib/mysql", "/var/lib/samba"]' in lines
+    assert '  local_directories = ["/opt/cache"]' in lines
+    assert "  disk_gib = 64" in lines
+    assert_names(node.report().warning.remedy, '["/var/lib/mysql", "/var/lib/samba"]')
 
 
 @pytest.mark.parametrize(
     ("file", "owned_from", "directory"),
     [
         ("/opt/app/uploads/2026/a.png", "/opt/app/uploads", "/opt/app/uploads"),
+        ("/opt/app/data/a.db", "/opt/app/data/a.db", "/opt/app/data"),
         ("/etc/ldap/slapd.d/cn=config/a.ldif", "/etc/ldap/slapd.d", "/etc/ldap/slapd.d"),
-        ("/var/spool/postfix/deferred/A/1", "/var/spool/postfix/deferred", "/var/spool/postfix"),
         ("/var/lib/private/app/count", "/var/lib/private/app", "/var/lib/private/app"),
-        ("/srv/shop/orders", None, "/srv/shop"),
+        ("/home/shop/.local/orders", "/home/shop", "/home/shop"),
+        ("/srv/shop/2026/orders", None, "/srv/shop"),
     ],
 )
-def test_closed_file_that_service_changed_leads_to_its_data_directory(
-    node, file, owned_from, directory
-):
+def test_closed_file_of_the_service_leads_to_its_data_directory(node, file, owned_from, directory):
     node.write(file, owned_from=owned_from)
-    node.start_service()
-    assert node.advise()[-1] == f'  directories = ["{directory}"]'
+    assert node.list_places() == [directory]
 
 
-def test_logs_code_shares_and_files_of_other_programs_cause_no_advice(node):
-    mounts = [
-        "/dev/sda1 / ext4 rw",
-        "/dev/sdb /srv/active ext4 rw",
-        "/dev/sdb /bound ext4 rw",
-        r"server:/export /mnt/my\040share nfs4 rw",
-    ]
-    node.write("/proc/self/mounts", "\n".join(mounts))
+def test_what_root_writes_counts_only_if_the_service_could_have_written_it(node):
+    node.write("/data/orders")
+    node.write("/var/lib/billing/orders")
+    node.write("/var/lib/chrony/drift")
+    node.write("/root/notes")
+    node.set_unit(CONFINED_UNIT)
+    node.start_service(user=0)
+    assert node.list_places() == []
+    node.set_unit(f"{OWN_UNIT}Environment=DATA=/var/lib/billing\n")
+    assert node.list_places() == ["/data", "/var/lib/billing"]
+
+
+def test_logs_code_shares_logins_and_files_of_other_programs_are_not_reported(node):
+    mounts = ["1 0 8:1 / / rw - ext4 a rw", r"2 1 0:9 / /mnt/my\040share rw - nfs4 b rw"]
+    node.write("/proc/self/mountinfo", "\n".join(mounts))
+    node.write("/etc/fstab", "//files/a /mnt/files cifs noauto 0 0\n")
+    node.write("/etc/bootstrap/installer/files.json", '{"/opt/app/lib/a.py": []}')
+    node.write("/etc/skel/.bashrc")
     node.share("/var/lib/app/data")
     node.write("/var/lib/app/data/a", owned_from="/var/lib/app")
-    node.write("/var/lib/chrony/drift")
     node.write("/etc/shop/shop.conf")
-    node.write("/opt/app/__pycache__/a.pyc", owned_from="/opt/app")
-    os.utime(node.write("/opt/app/a.py", owned_from="/opt/app"), (0, 0))
-    names = ["/var/log/app/a", "/tmp/a", "/srv/active/a", "/bound/a", "/mnt/my share/a"]  # noqa: S108
-    node.start_service(*(node.write(name, owned_from=name) for name in names))
+    for name in ("/opt/app/__pycache__/a.pyc", "/opt/app/lib/a.py", "/opt/app/errors.log"):
+        node.write(name, owned_from="/opt/app")
+    for name in (".bashrc", ".bash_history", ".ssh/authorized_keys"):
+        node.write(f"/home/shop/{name}", owned_from="/home/shop")
+    parents = ["/var/log/app", "/tmp", "/srv/active", "/mnt/my share", "/mnt/files"]  # noqa: S108
+    node.start_service(*(node.write(f"{name}/a", owned_from=name) for name in parents))
     assert node.advise() == []
 
 
@@ -140,61 +166,130 @@ def test_binary_log_is_found_among_text_logs(node):
         "shop/shop.log.2.gz": "\x1f\0\x03",
         "wtmp": "\x07\0pts/0",
     }
-    files = [
-        node.write(f"/var/log/{name}", text, owned_from=f"/var/log/{name}")
-        for name, text in contents.items()
-    ]
-    node.start_service(*files)
-    _, finding, _, setting = node.advise()
-    assert_names(finding, "mysql-bin.000001")
-    assert setting == '  directories = ["/var/log/mysql"]'
+    node.start_service(*(node.write(f"/var/log/{name}", text) for name, text in contents.items()))
+    assert node.list_places() == ["/var/log/mysql"]
+    node.install(local_directories=["/var/log"])
+    assert node.advise() == []
 
 
-def test_directory_that_logins_need_is_not_proposed(node):
-    node.start_service(node.write("/home/azureuser/shop.db"))
-    (_, line) = node.advise()
-    assert_names(line, "/home/azureuser")
+def test_writable_volumes_of_a_container_are_reported(node):
+    named = "/var/lib/containers/storage/volumes/uploads/_data"
+    volumes = {"/opt/volume": "rw", named: "rw", "/opt/site": "ro", "/srv/listed": "rw"}
+    volumes["/var/lib/containers/storage/overlay-containers/1/userdata"] = "rw"
+    lines = [f"5 4 8:1 {name} /data {access} - ext4 a rw" for name, access in volumes.items()]
+    node.write("/proc/7/mountinfo", "\n".join(["4 0 8:1 /opt/image / rw - ext4 a rw", *lines]))
+    node.write("/proc/7/status", "Name:\tapp\nUid:\t0\t0\nNSpid:\t7\t1\n")
+    node.write("/proc/self/mountinfo", "1 0 8:1 / / rw - ext4 a rw")
+    node.write("/sys/fs/cgroup/active.slice/shop.service/cgroup.procs", "7\n")
+    for name in (*volumes, "/opt/image"):
+        node.write(f"{name}/a")
+    node.install(["/srv/listed"], local_directories=[])
+    assert node.list_places() == ["/opt/volume", named]
 
 
-def test_file_that_is_open_only_for_reading_causes_no_advice(node):
+@pytest.mark.parametrize("directory", ["/home/azureuser", "/var/www/html", "/opt"])
+def test_directory_that_cannot_be_shared_is_not_proposed_for_the_disk(node, directory):
+    node.start_service(node.write(f"{directory}/shop.db"))
+    assert {"  directories = []", f'  local_directories = ["{directory}"]'} <= set(node.advise())
+
+
+def test_name_from_the_service_cannot_control_a_terminal_or_mark_a_command(node):
+    for name in ("/srv/a/\x1b[2J", "/srv/b/`reboot`"):
+        node.write(f"{name}/file", owned_from=name)
+    assert node.list_places() == ["/srv/a", "/srv/b"]
+
+
+def test_file_that_is_open_only_for_reading_is_not_reported(node):
     node.start_service(node.write("/data/table"), mode="r")
     assert node.advise() == []
 
 
-def test_directory_that_cannot_be_shared_is_named_but_not_proposed(node):
-    node.start_service(node.write("/var/www/html/\x1b[2J.db"))
-    (_, line) = node.advise()
-    assert_names(line, "/var/www/html", "?[2J.db")
-
-
 def test_search_that_runs_out_of_time_says_so(node):
-    node.start_service(node.write("/data/orders"))
     (line,) = node.advise(seconds=0)
     assert_names(line, 0)
 
 
-def test_passive_node_gives_no_advice(node):
-    node.start_service(node.write("/data/orders"))
-    node.paths.start_allowed_flag.unlink()
-    assert node.advise() == []
+def test_node_reports_its_data_after_its_turn_until_it_is_listed_or_gone(node):
+    assert node.list_places() == []
+    node.write("/opt/late/notes", owned_from="/opt/late")  # This is after the last search.
+    node.demote()
+    assert node.list_places() == ["/opt/late"]
+    assert not node.record.is_search_owed
+
+    for lists in (["/opt/late"], ["/"]):
+        node.install(local_directories=lists)
+        assert node.report() == loader.DataReport()
+    node.install(local_directories=[])  # The version has been withdrawn.
+    assert node.report().warning.code == "data_not_shared"
+    shutil.rmtree(node.root / "opt/late")
+    assert node.list_places() == []
+
+
+def test_written_data_stays_reported_after_the_next_installation(node):
+    orders = node.write("/srv/shop/orders")
+    os.utime(node.write("/srv/shop/template"), (0, 0))
+    assert node.list_places() == ["/srv/shop"]
+    os.utime(node.paths.config_dir / "setup.done", (2**32, 2**32))
+    assert node.list_places() == ["/srv/shop"]
+    orders.unlink()
+    assert node.list_places() == []
+
+
+def test_version_from_before_the_key_is_reported_without_a_warning(node):
+    node.install()
+    node.write("/opt/late/notes", owned_from="/opt/late")
+    report = node.report()
+    assert report.data.paths == ["/opt/late"]
+    assert report.warning is None
+
+
+def test_service_without_the_table_gets_advice_and_warns_only_of_unused_directories(node):
+    (node.paths.config_dir / "setup/service.json").unlink()
+    node.write("/etc/systemd/system/active.target.wants/shop.service")
+    node.write("/var/lib/shop/orders")
+    assert "docs/setup-scripts.md" in node.advise()[-1]
+    assert node.report() == loader.DataReport()
+
+    node.share("/srv/shop-data")
+    (node.root / "srv/shop-data").mkdir(parents=True)
+    report = node.report()
+    assert report.data is None
+    assert_names(report.warning.message, "/srv/shop-data")
+    node.write("/srv/shop-data/orders")
+    assert node.report() == loader.DataReport()
+
+
+def test_passive_node_does_not_search(node):
+    node.write("/opt/late/notes", owned_from="/opt/late")
+    node.demote()
+    assert node.advise() == node.list_places() == []
     with pytest.raises(loader.ConfigError):
         loader.print_local_data_advice(node.paths)
 
 
-def move_cgroup_root(root):
-    loader.CGROUP_ROOT = root / "sys/fs/cgroup"
+def test_standalone_program_prints_one_line_of_json(node):
+    node.write("/opt/late/notes", owned_from="/opt/late")
+    program = build_program(SEARCH_ENTRY_MODULE).decode()
+    program = program.replace('root = Path("/")', f'root = Path("{node.root}")')
+    lists = json.dumps({"directories": ["/srv/a"], "local_directories": []})
+    output = subprocess.check_output([sys.executable, "-I", "-", lists], input=program, text=True)
+    data = loader.from_json(loader.UnlistedData, json.loads(output))
+    assert (data.paths, data.directories) == (["/opt/late"], ("/srv/a",))
 
 
 @pytest.mark.slow
-def test_check_prints_advice_and_still_succeeds(world):
+def test_agent_publishes_the_report_and_check_prints_the_lines(world):
     write_program(world.bin_dir / "apache2ctl", "exit 0")
+    write_program(world.bin_dir / "systemctl", "echo Id=shop.service")
     world.join_unit("shop.service")
-    world.systemd.properties["shop.service"] = {"ControlGroup": "/active.slice/shop.service"}
+    node = Node(Path(world.paths.root), None)
+    node.install(local_directories=[])
+    node.write("/srv/shop/orders")
     world.run()
-    root = Path(world.paths.root)
-    with ExitStack() as stack:
-        node = Node(root, stack)
-        node.start_service(node.write("/data/orders"))
-        result = world.run("check", prepare=[partial(move_cgroup_root, root)])
-    assert 'directories = ["/data"]' in result.journal
+    world.run()
+    status = json.loads(world.paths.status.read_text())
+    assert [place["path"] for place in status["unlisted_data"]["places"]] == ["/srv/shop"]
+    assert "data_not_shared" in [warning["code"] for warning in status["warnings"]]
+    result = world.run("check")
+    assert '  directories = ["/srv/shop"]' in result.journal
     assert result.code == 0, result.errors

@@ -17,8 +17,8 @@ from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "43fd6766286eb609222738c03271889dd59b7ee3101c5e42bc5ff58a4a24bae9",
-    CHECK_ENTRY_MODULE: "157eea86817672c3707bfedc8b61e0fbfa5bcd93cdd74d750e195e5293815d90",
+    INSTALLER_ENTRY_MODULE: "1947f02e7248451ee2fef21ccd2f296906b8be8cdc39188fd39be1ab7553c9b2",
+    CHECK_ENTRY_MODULE: "8c7dda4e3d9a74d49fad71c6001680d2648bb4d5d644ddb7543c38f9e37f69e6",
 }
 """The hashes of the bundled programs, recorded here so that their test needs no Git history."""
 EXAMPLES = ("billing", "container", "mariadb", "postgresql", "sftp", "shop")

@@ -1,43 +1,96 @@
-"""The advice on forgotten directories names the data of Debian's database packages.
+"""No confirmed write stays behind on one node, even if the operator has listed no directory.
 
-tests/agent/test_local_data.py has the quick tests.
+tests/agent/test_local_data.py and tests/agent/scripts/test_unlisted_places.py have the quick tests.
 """
 
-import json
+import re
 
 import pytest
 
-from deploy.cli.lab import lab_command
-from tests.lab.prepare import DATABASE_SERVERS
-from tests.lab.support.cluster import BootedLab, boot_lock, run_cli
-from tests.lab.support.defaults import INIT_OPTIONS
+from tests.lab.support.cluster import boot_lock, run_cli
+from tests.lab.support.disk_lab import SLOW_SECONDS, run_script, switch_over
 from tests.lab.support.marks import with_no_lab
+from tests.lab.support.service_lab import ServiceLab, copy_service, run_slow_command
+from tests.support.builds import write_tree
+from tests.support.messages import assert_names
 
-SETTINGS = f"""\
+pytestmark = pytest.mark.long
+
+SHOP_PROJECT = {
+    "cluster.toml": """\
+disk_gib = 1
+
 [service]
-packages = {json.dumps(DATABASE_SERVERS)}
-units = ["mariadb", "postgresql", "redis-server"]
-"""
-ADVICE = '  directories = ["/var/lib/mysql", "/var/lib/postgresql", "/var/lib/redis"]\n'
+units = ["shop"]
+directories = []
+local_directories = []
+""",
+    "shop.service": "[Service]\nUser=shop\nExecStart=/bin/sleep infinity\n",
+}
+REPORT_SECONDS = 180
 
 
-@pytest.mark.long
-@with_no_lab
-def test_lab_up_and_check_name_the_data_directories_that_are_left_out(tmp_path, capsys):
-    (tmp_path / "cluster.toml").write_text(SETTINGS)
-    arguments = ["up", *INIT_OPTIONS, f"--config={tmp_path / 'cluster.toml'}"]
+def paste_printed_lines(lab, output):
+    """Put the two lines from a command's output into cluster.toml, as the operator would."""
+    text = re.sub(r"(?m)^(local_)?directories = .*\n", "", lab.config.read_text())
+    lines = re.findall(r"(?m)^ +((?:local_)?directories = .*\n)", output)
+    assert len(lines) == 2, output
+    lab.config.write_text(text.replace("[service]\n", f"[service]\n{''.join(lines)}"))
+
+
+def bring_up_refused(lab):
     with boot_lock():
-        assert not lab_command.main(arguments, standalone_mode=False)
-    output = capsys.readouterr().out
-    assert output.count(ADVICE) == 1, output
-    assert "  disk_gib = " in output
+        return run_slow_command("lab", "up", f"--config={lab.config}", code=1)
 
-    cluster = BootedLab(3, 20, 2, demo=True)
-    cluster.start_sampling()
-    try:
-        cluster.set_patch_window()
-        cluster.wait_for("node1 active", cluster.try_fail_back)
-    finally:
-        cluster.stop_sampling()
-    assert ADVICE in run_cli("check", "node1")
-    assert "Advice" not in run_cli("check", "node2")
+
+@with_no_lab
+def test_database_keeps_its_rows_although_directories_was_left_empty(tmp_path):
+    lab = copy_service("postgresql", tmp_path)
+    lab.edit('["/var/lib/postgresql"]', "[]")
+    output = bring_up_refused(lab)
+    assert '  directories = ["/var/lib/postgresql"]\n' in output
+    assert '  directories = ["/var/lib/postgresql"]\n' in run_cli("status", code=3)
+
+    paste_printed_lines(lab, output)
+    with lab.run():
+        lab.store("node1", "invoice")
+        switch_over(lab, "node2")
+        assert lab.load("node2") == {"invoice"}
+        assert "data_not_shared" not in lab.list_warning_codes(*lab.nodes)
+
+
+@with_no_lab
+def test_new_state_directory_is_refused_and_late_data_stays_reported(tmp_path):
+    write_tree(tmp_path, SHOP_PROJECT)
+    lab = ServiceLab(tmp_path, period_seconds=6)
+    unit = tmp_path / "shop.service"
+
+    def wait_for_report(*, is_expected):
+        def is_as_expected():
+            return ("data_not_shared" in lab.list_warning_codes("node1")) == is_expected
+
+        lab.wait_for(f"a report: {is_expected}", is_as_expected, REPORT_SECONDS)
+
+    with lab.run():
+        unit.write_text(f"{unit.read_text()}StateDirectory=shop\n")
+        output = lab.publish(code=1)
+        assert lab.get_active_nodes() == {"node1"}
+        paste_printed_lines(lab, output)
+        lab.publish()
+        lab.fail_back()
+        run_script(lab, "node1", "echo order > /var/lib/shop/orders")
+
+        run_script(lab, "node1", "install -d -o shop /opt/late; echo note > /opt/late/notes")
+        wait_for_report(is_expected=True)
+        lines = '  directories = ["/var/lib/shop", "/opt/late"]\n'
+        assert lines in run_cli("status")
+        assert lines in run_cli("check", "node1")
+
+        switch_over(lab, "node2")
+        assert_names(run_script(lab, "node2", "cat /var/lib/shop/orders"), "order")
+        lab.power_off("node1")
+        lab.power_on("node1")
+        lab.wait_for("node1 back", lambda: lab.fetch_status("node1"), SLOW_SECONDS)
+        wait_for_report(is_expected=True)
+        run_script(lab, "node1", "rm -r /opt/late")
+        wait_for_report(is_expected=False)

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from agent.rules.application_rollout import ROLLOUT_RETRY_SECONDS
 from deploy.status.explaining.hints import format_hint, format_name_list
+from deploy.status.explaining.unlisted_places import explain_refused_version
 from deploy.status.judging.cluster_view import ClusterView, compute_settling_seconds
 from deploy.status.judging.version_state import (
     VersionState,
@@ -91,7 +92,9 @@ def describe_failing_standbys(view: ClusterView, version: str | None) -> list[st
             f"warning: {node.node} cannot take over, and keeps retrying the installation of version"
             f" {version}, which has failed there: {problem}{hint}."
         )
-    return [*lines, describe_failover(view, version)] if lines else []
+    if not lines:
+        return []
+    return [*lines, *explain_refused_version(view.nodes, version), describe_failover(view, version)]
 
 
 def describe_failover(view: ClusterView, version: str | None) -> str:

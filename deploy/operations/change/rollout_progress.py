@@ -22,10 +22,12 @@ from deploy.status.explaining.lab_memory import (
     is_lab_nearly_full,
 )
 from deploy.status.explaining.trial import describe_trial
+from deploy.status.explaining.unlisted_places import explain_refused_version
 from deploy.status.judging.cluster_view import ClusterView, Verdict, find_lagging_nodes
 from deploy.status.judging.version_state import (
     VersionState,
     has_version_failed,
+    is_version_refused,
     is_version_replaced,
     judge_version,
 )
@@ -242,9 +244,13 @@ class RolloutMonitor:
                 return True
             if node.node not in lagging_nodes and has_version_failed(node, release.application):
                 self.progress.report(node.node, node.rollout_message or "")
+                if lagging_nodes:  # The result then names these nodes instead of the failure.
+                    for line in explain_refused_version(view.nodes, get_version(release)):
+                        self.session.echo(line)
                 return True
+        is_refused = not lagging_nodes and is_version_refused(view, get_version(release))
         has_ended = self.has_ended_without_standbys(view, release)
-        return has_ended and not self.accepts_failing_standbys(view, release)
+        return is_refused or (has_ended and not self.accepts_failing_standbys(view, release))
 
 
 def get_version(release: Release) -> str | None:
@@ -273,6 +279,9 @@ def get_serving_seconds_on_trial(view: ClusterView) -> float | None:
 
 def explain_failed_version(view: ClusterView, release: Release) -> str | None:
     """Return why the version of the service in a release has failed and what to do, or None."""
+    if lines := explain_refused_version(view.nodes, get_version(release)):
+        headline = f"Version {get_version(release)} cannot be installed."
+        return "\n".join([headline, *lines, "Then repeat this command."])
     for node in view.nodes:
         if has_version_failed(node, release.application):
             return describe_stopped_rollout(view, node)

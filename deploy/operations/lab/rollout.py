@@ -15,8 +15,14 @@ from deploy.status.explaining.lab_memory import (
     is_lab_full,
     is_lab_nearly_full,
 )
+from deploy.status.explaining.unlisted_places import explain_refused_version
 from deploy.status.judging.cluster_view import ClusterView, Verdict
-from deploy.status.judging.version_state import VersionState, judge_version, list_nodes_in_state
+from deploy.status.judging.version_state import (
+    VersionState,
+    is_version_refused,
+    judge_version,
+    list_nodes_in_state,
+)
 from deploy.status.reading.node_view import NodeView
 from deploy.status.reading.reason_codes import (
     APPLICATION_FAILURE_CODES,
@@ -140,6 +146,8 @@ def follow_rollout(
             progress.report(node.node, describe_node_progress(node, version))
             if judge_version(node, version) == VersionState.INSTALLED:
                 hidden_changes = describe_hidden_changes(node) or hidden_changes
+        if is_version_refused(view, version):
+            break
         progress.report("action needed", describe_needed_action(view))
         progress.report("ports", describe_loopback_ports(view))
         failing_standbys.observe(view, version)
@@ -178,6 +186,11 @@ def describe_rollout_failure(view: ClusterView, version: str | None) -> Iterator
         yield from describe_failing_standbys(view, version)
         if is_lab_nearly_full():
             yield describe_memory_shortage()
+        return
+    if lines := explain_refused_version(view.nodes, version):
+        yield f"Version {version} cannot be installed."
+        yield from lines
+        yield "Then run `publish`."
         return
     nodes_by_message: dict[str, list[str]] = {}
     failed_node = view.active or view.nodes[0].node

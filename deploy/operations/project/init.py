@@ -61,6 +61,8 @@ packages = []
 units = []
 # The directories whose data must survive a failover, such as "/var/lib/mysql".
 directories = []
+# Any other directories in which the service keeps files. Their content stays behind in a failover.
+local_directories = []
 # A command or URL that succeeds while the service works. If it keeps failing, the service moves.
 #check = "http://localhost:8080/"
 # Paths on the nodes, and the files or directories from here that belong there.

@@ -34,6 +34,7 @@ class Problem(NamedTuple):
     brief: str = ""  # This one line replaces both texts, except with `--verbose`.
     is_disruptive: bool = False  # The remedy takes a node out of service, or may break it.
     repair_node: str = ""  # If this is set, the commands are for this one of the nodes only.
+    details: tuple[str, ...] = ()  # These lines precede the remedy. An indented one is not wrapped.
 
     @property
     def can_cause_outage(self) -> bool:

@@ -22,6 +22,7 @@ from deploy.status.explaining.hints import (
     format_name_list,
 )
 from deploy.status.explaining.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem
+from deploy.status.explaining.unlisted_places import find_unlisted_places, is_shown_with_lines
 from deploy.status.reading.node_view import NodeView
 from deploy.status.reading.reason_codes import ReasonFields, collect_reason_codes
 
@@ -83,6 +84,7 @@ def find_reported_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
     """Yield the problems in the status of the given nodes, which must be current."""
     for node in nodes:
         yield from _convert_warnings(node)
+    yield from find_unlisted_places(nodes)
     yield from _find_failed_units(nodes)
     yield from _find_crashes(nodes)
     yield from _find_drained_nodes(nodes)
@@ -108,7 +110,7 @@ def find_quorum_problems(nodes: Sequence[NodeView]) -> Iterator[Problem]:
 
 def _convert_warnings(node: NodeView) -> Iterator[Problem]:
     """Yield a problem for each of a node's warnings."""
-    warnings = list(node.warnings)
+    warnings = [warning for warning in node.warnings if not is_shown_with_lines(node, warning)]
     if any(warning.code == "disk_copy_unfinished" for warning in warnings):
         # disk.py stops the service during a copy, which looks like an operator's stop.
         warnings = [warning for warning in warnings if warning.code != "stopped_by_hand"]
@@ -290,7 +292,7 @@ def _is_duplicate_of_other_problem(node: NodeView, reason: ReasonFields) -> bool
     # These are shown as a drained node, as a new agent's trial, and as the warning behind it.
     if code in ("drained", "agent_on_trial", "promotion_would_fail"):
         return True
-    if code == "service_failed" and node.failed_units:
+    if (code == "service_failed" and node.failed_units) or node.setup_unlisted:
         return True
     if code in ("service_late", "service_starting") and node.crashes:
         return True

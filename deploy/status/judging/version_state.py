@@ -3,6 +3,7 @@
 from enum import Enum, auto
 
 from agent.config.release import Application, Release
+from deploy.status.explaining.unlisted_places import explain_refused_version
 from deploy.status.judging.cluster_view import ClusterView
 from deploy.status.reading.node_view import NodeView
 from deploy.status.reading.reason_codes import collect_reason_codes
@@ -53,6 +54,12 @@ def has_version_failed(node: NodeView, application: Application | None) -> bool:
     if application is None:
         return False
     return judge_version(node, application.version) == VersionState.FAILED
+
+
+def is_version_refused(view: ClusterView, version: str | None) -> bool:
+    """Return whether a version lacks an entry for its data, so that no retry can install it."""
+    is_installed = list_nodes_in_state(view, version, VersionState.INSTALLED)
+    return not is_installed and bool(explain_refused_version(view.nodes, version))
 
 
 def is_version_replaced(view: ClusterView, release: Release) -> bool:

@@ -59,16 +59,10 @@ def test_placeholders_work_beside_a_setup_script(node, files):
     assert list_storage(node) == DIRECTORIES
 
 
-@pytest.mark.parametrize(
-    ("units", "line", "code"),
-    [
-        (["shop", "mariadb"], "", "directory_mistyped"),
-        (["shop"], "DynamicUser=yes", "dynamic_user"),
-    ],
-)
-def test_placeholder_prevents_no_refusal_of_its_shared_directory(node, units, line, code):
-    files = {"shop.service": f"User=shop\n{line}\n", "setup.sh": "#!/bin/sh\n"}
-    assert node.refuse(make_table(units, [STORAGE]) + FILES, files, SCRIPT_SETTING).code == code
+def test_placeholder_prevents_no_refusal_of_its_shared_directory(node):
+    files = {"shop.service": "User=shop\nDynamicUser=yes\n", "setup.sh": "#!/bin/sh\n"}
+    refusal = node.refuse(make_table(["shop"], [STORAGE]) + FILES, files, SCRIPT_SETTING)
+    assert refusal.code == "dynamic_user"
     assert not node.get_path(STORAGE).exists()
 
 

@@ -5,7 +5,6 @@ import subprocess
 
 import pytest
 
-from agent.installer.directories import find_similarly_named_directory
 from agent.installer.files import (
     install_files,
     uninstall_all_files_except,
@@ -107,17 +106,6 @@ def test_numbered_directories_of_the_application_are_not_taken_for_versions_of_a
     (tmp_path / "etc/shop/1/packaged.conf").touch()
     with raises_refusal("wrong_package_version", "/etc/shop/2"):
         validate_versioned_paths(tmp_path, {target})
-
-
-@pytest.mark.parametrize(
-    ("name", "is_typo"), [("postgres", True), ("PostgreSQL", True), ("postfix", False)]
-)
-def test_mistyped_data_directory_is_recognized_unless_both_are_shared(tmp_path, name, is_typo):
-    data = tmp_path / "postgresql"
-    data.mkdir()
-    os.chown(data, os.getuid() or 104, -1)
-    assert find_similarly_named_directory(tmp_path / name, ()) == (data if is_typo else None)
-    assert find_similarly_named_directory(tmp_path / name, [str(data)]) is None
 
 
 @pytest.mark.parametrize("own_exit_code", [None, 104])

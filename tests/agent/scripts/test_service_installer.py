@@ -73,25 +73,7 @@ def test_state_directory_of_a_dynamic_user_is_refused_with_advice_that_works(nod
     node.get_path("/etc/bootstrap/setup.done").unlink()
     assert_names(loader.find_setup_problem(paths).message, "billing.service", "/var/lib/private")
 
-    files["setup.sh"] = "#!/bin/sh\nmkdir -p /var/lib/private/billing\n"
-    node.install(make_table(["billing"], ["/var/lib/private/billing"]), files, SCRIPT_SETTING)
-
-
-@pytest.mark.parametrize("directory", ["/var/lib/mariadb", "/srv/data"])
-def test_wrong_data_directory_is_refused_beside_an_application_too(node, directory):
-    problem = node.refuse(make_table(["shop", "mariadb"], [directory]), SHOP_UNIT)
-    assert problem.code == "directory_mistyped"
-    assert_names(problem, directory, "/var/lib/mysql", "setup script")
-    assert not node.get_path(directory).exists()
-
-
-@pytest.mark.slow
-def test_setup_script_can_overrule_the_refusal_of_a_directory(node):
-    table = make_table(["shop", "redis-server"], ["/srv/uploads"])
-    problem = node.refuse(table, SHOP_UNIT | {"setup.sh": "#!/bin/sh\n"}, SCRIPT_SETTING)
-    assert problem.code == "directory_mistyped"
-    node.install(table, {"setup.sh": "#!/bin/sh\nmkdir /srv/uploads\n"}, SCRIPT_SETTING)
-    assert "/srv/uploads" in node.read(DECLARATIONS)
+    node.install(make_table(["billing"], ["/var/lib/private/billing"]), files)
 
 
 @pytest.mark.slow

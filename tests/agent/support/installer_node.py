@@ -16,7 +16,9 @@ USER_IDS = {"shop": 701, "redis": 702, "mysql": 703}
 FAKE_SYSTEMCTL = r"""
 echo "$@" >> /run/systemctl-calls
 [ "$1" = show ] || exit 0
-for name; do :; done
+while [ "$1" != -- ] && [ $# -gt 1 ]; do shift; done
+[ "$1" != -- ] || shift
+for name; do
 for file in "/etc/systemd/system/$name" "/run/packaged-units/$name"; do
     [ -e "$file" ] && break
 done
@@ -35,6 +37,8 @@ else
     printf 'Id=%s\nFragmentPath=\nLoadState=not-found\n' "$name"
 fi
 } | awk -F= 'NF > 1 { lines[$1] = $0 } END { for (key in lines) print lines[key] }'
+echo
+done
 """
 FAKE_APACHECTL = "! grep -rs Misspelled /etc/apache2"
 
@@ -63,6 +67,9 @@ class InstallerNode:
             self.write(f"/run/packaged-units/{unit}.service", f"User={user}\n")
             node.shell(f"install -d -o {user} /var/lib/{user}")
         node.shell("rm -r /var/lib/shop")
+        # The search for unlisted data takes this computer's own directories for network shares.
+        foreign = {path.name for path in Path("/").iterdir()} - {"etc", "srv", "usr", "var"}
+        self.write("/etc/fstab", "".join(f"host:/ /{name} nfs\n" for name in foreign))
 
     def get_path(self, name):
         """Return the path at which the test sees a file of the node."""
