@@ -18,6 +18,7 @@ LAB_DISK_DIR = "/var/lib/lab-disk"
 DISK_RUNTIME_DIR = Path("/run/bootstrap")
 IDENTITY_PATH = DISK_RUNTIME_DIR / "identity.json"  # The agent stores Azure's metadata here.
 # This file exists from the start of `leave` until nothing on this node uses the disk any more.
+# It holds the disk's device number.
 UNMOUNTING_FLAG_PATH = DISK_RUNTIME_DIR / "releases_disk"
 # The first path is for SCSI disks, and the second for NVMe disks.
 DEVICE_PATH_TEMPLATES = ("/dev/disk/azure/scsi1/lun{}", "/dev/disk/azure/data/by-lun/{}")
