@@ -1,7 +1,6 @@
 """The `keys` commands, which manage the signing keys and the cluster key."""
 
 import json
-import secrets
 from pathlib import Path
 
 import click
@@ -16,24 +15,13 @@ from deploy.operations.change.apply_release import (
     ClusterSession,
     execute_request,
 )
-from deploy.operations.change.release_site import open_release_site
 from deploy.operations.keys.replace_key import replace_cluster_key
 from deploy.release.edit import (
     add_signer,
     find_signer,
     remove_signer,
-    rotate_cluster_key,
 )
-from deploy.release.publish import read_unverified_release
-from deploy.release.signing import RECOVER_HINT, compute_key_fingerprint, read_public_key
-from deploy.state_dir import StateDir
-from deploy.status.judging.heartbeat_size import validate_room_for_key
-from deploy.status.judging.running_cluster import fetch_known_nodes
-from deploy.status.judging.upgrade_guard import (
-    validate_published_agent,
-    validate_running_agents,
-)
-from deploy.status.reading.fetch import load_cluster_endpoints
+from deploy.release.signing import read_public_key
 
 REMOVAL_NOTICE = (
     "If the removed operator had the cluster key or an SSH login, remove the login from the nodes,"
@@ -47,7 +35,22 @@ Whoever had the old key may still have other access. Change these yourself:
 The other operators get the new key with `active-passive recover ADDRESS`."""
 
 
-@click.group("keys")
+class KeysGroup(click.Group):
+    """The `keys` commands, with advice for those who look for `keys rotate`."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Return the subcommand that the arguments name, or raise `CommandError` for `rotate`."""
+        if args[0] == "rotate":
+            raise CommandError(
+                "`keys rotate` was removed, because anyone who had the old cluster key could"
+                " decrypt the new one. Run `active-passive keys replace` instead."
+            )
+        return super().resolve_command(ctx, args)
+
+
+@click.group("keys", cls=KeysGroup)
 def keys_command() -> None:
     """Manage the signing keys and the cluster key.
 
@@ -80,7 +83,7 @@ def keys_remove_command(session: ClusterSession, name: str) -> None:
     new releases that are signed with this key. The last signing key cannot be removed.
 
     An operator who had the cluster key can still decrypt all later secrets and disturb the
-    election, even after `keys rotate`. To end that, run `keys replace` next.
+    election. To end that, run `keys replace` next.
     """
     file = parse_path(name)
     public_key = read_public_key(file) if file.exists() or file.suffix == ".pub" else ""
@@ -89,36 +92,6 @@ def keys_remove_command(session: ClusterSession, name: str) -> None:
         return remove_signer(release, public_key or find_signer(release, name))
 
     execute_request(session, ChangeRequest(remove_key, list_notices=lambda *_: [REMOVAL_NOTICE]))
-
-
-@keys_command.command("rotate")
-@release_options
-def keys_rotate_command(session: ClusterSession) -> None:
-    """Replace the cluster key on all nodes.
-
-    `keys rotate` generates a new cluster key, and sends it to the nodes encrypted with the old key.
-    Do not use this command after the old key has leaked: anyone who has the old key and can read
-    the release web site can decrypt the new key. For a leaked key, use `keys replace` instead.
-    """
-    state = StateDir(session.state_dir)
-    if state.read_key() is None:
-        raise CommandError(f"The cluster key file {state.key_file} does not exist. {RECOVER_HINT}")
-    # An older agent may not shorten its heartbeats, which another key could make unreadable.
-    validate_running_agents(fetch_known_nodes(session.state_dir))
-    with open_release_site(session.state_dir) as site:
-        validate_published_agent(site, read_unverified_release(site))
-    validate_room_for_key(load_cluster_endpoints(session.state_dir))
-
-    new_key = secrets.token_hex(32)
-
-    def rotate_key(release: Release) -> Release:
-        release = rotate_cluster_key(release, new_key, state.key_file)
-        if state.is_on_azure:
-            # `azure up` needs this proof of the key if the group's tag cannot be updated.
-            return release._replace(key_fingerprint=compute_key_fingerprint(new_key))
-        return release
-
-    execute_request(session, ChangeRequest(rotate_key))
 
 
 @keys_command.command("replace")

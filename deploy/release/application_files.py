@@ -36,7 +36,7 @@ def build_application(
 ) -> Application:
     """Build a release's application entry: a version, encrypted checksums and encrypted secrets.
 
-    The version is a digest whose salt is carried over from the previous entry, so that rotating the
+    The version is a digest whose salt is carried over from the previous entry, so that a new
     cluster key does not change it. Unchanged files and secrets keep their version in any case.
     """
     checksums = format_checksums(setup)

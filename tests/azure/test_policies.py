@@ -127,6 +127,6 @@ def test_cluster_with_custom_web_server_has_no_storage_account(operator):
     release = json.loads((operator.state / "site" / "bootstrap" / "release.json").read_text())
     assert release["drained"] == ["node2"]
     redirect_nodes_to_loopback(operator)
-    run_on_cluster(operator, "keys", "rotate")
+    run_on_cluster(operator, "undrain", "node2")
     assert operator.run("plan").code == 0
     assert_down_removes_everything(operator)

@@ -12,7 +12,6 @@ __all__ = ["network"]
 
 CODE = b"the team's own price formula"
 PUBLISH = "active-passive publish --config cluster.toml"
-ROTATE = "active-passive keys rotate"
 
 
 def write_build(project, seed):
@@ -55,19 +54,16 @@ def test_no_blob_has_the_text_of_the_build(ann, network, operator):
     assert older_copy in dict(blobs)
 
 
-@pytest.mark.parametrize(
-    ("upload", "command"), [("release.json.sig", ROTATE), ("ledger.zip", PUBLISH)]
-)
-def test_interrupted_rotation_names_the_command_that_finishes_it(
-    ann, network, operator, upload, command
-):
+@pytest.mark.parametrize("upload", ["release.json.sig", "ledger.zip"])
+def test_interrupted_replacement_of_the_key_is_finished_as_advised(ann, network, operator, upload):
     def is_upload(request):
         return request.method == "PUT" and upload in request.path
 
+    command = "active-passive keys replace"
     old_key = ann.read_cluster_key()
     version = network.read_release().application.version
     operator.azure.faults.append(Fault(is_upload, "refused", status=400))
-    assert f"`{command}`" in ann.change(ROTATE, code=2)
+    assert f"`{command}`" in ann.change(command, code=2)
     ann.change(command)
     assert ann.read_cluster_key() != old_key
     assert network.read_release().application.version == version

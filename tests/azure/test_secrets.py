@@ -7,7 +7,7 @@ import pytest
 from deploy.release.application_files import SECRETS_PATTERN, format_secrets
 from deploy.release.signing import decrypt_text
 from tests.azure.support.helpers import list_mutations
-from tests.azure.support.scenarios import run_on_cluster, write_file
+from tests.azure.support.scenarios import write_file
 from tests.azure.support.templates import deploy_template, generate_template
 from tests.support.messages import assert_names
 from tests.support.secret_search import find_leaks, read_tree
@@ -46,8 +46,6 @@ def test_secrets_are_sent_to_azure_only_in_encrypted_form(operator, setup, by_te
     assert "active-passive.secrets" in texts["first boot"]
     assert decrypt_published_secrets(operator) == format_secrets(SECRETS)
     assert operator.run("plan").code == 0
-    texts["rotate"] = run_on_cluster(operator, "keys", "rotate").output
-    assert decrypt_published_secrets(operator) == format_secrets(SECRETS)
     contents = {name: text.encode() for name, text in texts.items()}
     contents |= operator.azure.web_files | read_tree(operator.state)
     assert find_leaks(SECRETS.values(), contents) == []

@@ -13,11 +13,11 @@ from tests.azure.support.scenarios import (
     PRIVATE_SETTINGS,
     SUBNET,
     add_existing_network,
-    run_on_cluster,
     write_file,
 )
 from tests.azure.support.templates import GROUP, deploy_template, generate_template
 from tests.support.messages import assert_names
+from tests.support.rotation import rotate_with_released_command
 
 CLUSTERS = {
     "public": {"tags": {"odd": "[it's]", "half": "[it's] so"}, "cluster_port": 8080},
@@ -90,11 +90,11 @@ def format_snapshot(operator):
     return re.sub(r"\b10\.9\.1\.\d+", "FREE", json.dumps(take_snapshot(operator), indent=1))
 
 
-def test_redeployment_after_key_rotation_leaves_vms_unchanged(operator):
+def test_redeployment_after_key_rotation_leaves_vms_unchanged(operator, tmp_path_factory):
     first = generate_template(operator)
     assert deploy_template(operator, first).status_code == 201
     run_up(operator)
-    run_on_cluster(operator, "keys", "rotate")
+    rotate_with_released_command(operator.state, tmp_path_factory, operator.environment)
     before = take_snapshot(operator)
     operator.write_settings(size="Standard_D2s_v5")  # Resizing would restart all nodes at once.
     second = generate_template(operator)

@@ -122,10 +122,6 @@ def test_template_route(network, operator):
     ann.change("active-passive drain node1")
     assert network.read_release().drained == ["node1"]
 
-    ann.change("active-passive keys rotate")
-    assert {node.read_keys()[-1] for node in network.nodes.values()} == {ann.read_cluster_key()}
-    ann.type("active-passive azure up --yes")
-
     bob = network.add_computer("bob", pipeline.environment | {"AZURE_OPTIONS": azure_options})
     add_operator(ann, bob, f"{addresses[1]} {azure_options}")
     replace_key(network, ann)

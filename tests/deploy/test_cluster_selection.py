@@ -161,7 +161,7 @@ def test_unknown_cluster_name_lists_known_clusters(create_scenario, monkeypatch,
     assert_names(result.exception, "'shpo'", "--cluster lab", "--cluster shop")
 
 
-CLUSTER_COMMANDS = [["status"], ["watch"], ["publish"], ["drain", "node1"], ["keys", "rotate"]]
+CLUSTER_COMMANDS = [["status"], ["watch"], ["publish"], ["drain", "node1"], ["keys", "replace"]]
 
 
 @pytest.mark.parametrize("words", CLUSTER_COMMANDS)

@@ -63,7 +63,7 @@ def test_operator_who_loses_the_race_for_a_lagging_directory_is_refused(export, 
 
 
 def test_only_the_files_of_the_current_version_are_read_and_compared(export, served, monkeypatch):
-    """`keys rotate` changes those files, and the site keeps every earlier version."""
+    """`keys replace` changes those files, and the site keeps every earlier version."""
     export.write(CURRENT_RELEASE_PATH, b"release with version 5f3a9c01")
     for site, key in ((export, b"new key"), (served, b"old key")):
         site.write(f"{VERSION_DIR}/app.jar", key)

@@ -9,7 +9,7 @@ from deploy import CommandError
 from deploy.operations.change.apply_release import ClusterSession
 from deploy.operations.stop_start.hold_reports import survey_nodes
 from deploy.release import publish
-from deploy.release.edit import add_signer, remove_signer, rotate_cluster_key, serialize_release
+from deploy.release.edit import add_signer, remove_signer, serialize_release
 from deploy.release.publish import (
     CURRENT_RELEASE_PATH,
     SITE_DIR_NAME,
@@ -19,7 +19,7 @@ from deploy.release.publish import (
     get_signature_path,
     load_cached_release,
 )
-from deploy.release.signing import RECOVER_HINT, read_public_key, sign_data
+from deploy.release.signing import RECOVER_HINT, encrypt_text, read_public_key, sign_data
 from deploy.state_dir import StateDir
 from tests.deploy.support import fake_cluster
 from tests.support.messages import assert_names, raises_naming
@@ -151,8 +151,7 @@ def test_interrupted_publications_do_not_end_the_search(history):
 def test_cluster_key_that_was_rotated_long_ago_arrives_too(history):
     history.add_key("pipeline", by="operator")
     state = StateDir(history.state)
-    rotation = rotate_cluster_key(history.release, "7a" * 32, state.key_file)
-    history.publish("operator", cluster_key=rotation.cluster_key)
+    history.publish("operator", cluster_key=encrypt_text("7a" * 32, state.key_file))
     history.publish("pipeline", MANY)
     history.assert_accepted()
     assert state.read_key() == "7a" * 32

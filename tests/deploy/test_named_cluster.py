@@ -13,12 +13,13 @@ import pytest
 from deploy import CommandError
 from deploy.lab import BOOTSTRAP_URL
 from deploy.operations.change.apply_release import ClusterSession, publish_change
-from deploy.release.edit import deserialize_release, drain_node, rotate_cluster_key, set_node_order
+from deploy.release.edit import deserialize_release, drain_node, set_node_order
 from deploy.release.publish import load_cached_release
 from deploy.release.signing import read_public_key
 from deploy.state_dir import get_state_dir
 from deploy.util.checkout import CHECKOUT_DIR, DEFAULT_NODES_FILE
 from tests.support.messages import assert_names
+from tests.support.rotation import rotate_with_released_command
 from tests.support.routes import make_nodes, parse_first_boot_files
 from tests.support.ssh_keys import make_ssh_key
 
@@ -474,15 +475,16 @@ def test_key_that_cannot_decrypt_the_release_needs_cluster_option(run, expect_er
     assert read_release(joined.site_dir).application != before
 
 
-def test_key_from_before_a_rotation_proves_the_state_directory(run, joined):
+def test_key_from_before_a_rotation_proves_the_state_directory(run, joined, tmp_path_factory):
     old_key = joined.read_key()
-    change(joined, lambda release: rotate_cluster_key(release, "5a" * 32, joined.key_file))
+    rotate_with_released_command(joined.path, tmp_path_factory)
+    new_key = joined.read_key()
     drain(joined)
     shutil.move(joined.site_dir, "www")
     joined.remove()
     joined.key_file.write_text(old_key)
     assert "warning" not in run("publish --to www")
-    assert joined.read_key() == "5a" * 32
+    assert joined.read_key() == new_key
 
 
 def test_job_with_replaced_key_fails(run_cli, joined):

@@ -17,7 +17,7 @@ from deploy.operations.keys.replace_key import NodeMilestone, require_working_qu
 from deploy.operations.nodes.access import NodeAccess
 from deploy.operations.nodes.journals import format_entry, parse_entry
 from deploy.release.application_files import build_application, renew_salt
-from deploy.release.edit import build_next_release, rotate_cluster_key
+from deploy.release.edit import build_next_release, reencrypt_release
 from deploy.release.signing import compute_key_fingerprint, write_key_file
 from tests.deploy.support.releases import FIRST_RELEASE, NODES
 from tests.support.messages import names, raises_naming
@@ -95,17 +95,16 @@ def test_replaced_key_encrypts_nothing(name, key_files):
     settings = Settings(notify="https://example.com", explicit_names=frozenset({name}))
     with pytest.raises(CommandError, match="active-passive recover"):
         build_next_release(release, settings, SETUP, key_files[0])
-    with pytest.raises(CommandError, match="active-passive recover"):
-        rotate_cluster_key(release, KEYS[2], key_files[0])
-    rotated = rotate_cluster_key(release, KEYS[2], key_files[1])
-    assert build_next_release(rotated, settings, SETUP, key_files[2]).release != rotated
+    assert build_next_release(release, settings, SETUP, key_files[1]).release != release
 
 
 @pytest.mark.slow
 def test_old_salt_cannot_confirm_guess_of_later_secret(key_files):
     secrets = {"password": b"first"}
     first = build_application(SETUP, secrets, None, key_files[0])
-    release = rotate_cluster_key(FIRST_RELEASE._replace(application=first), KEYS[1], key_files[0])
+    release, _ = reencrypt_release(
+        FIRST_RELEASE._replace(application=first), key_files, key_files[1]
+    )
     renewed = renew_salt(release.application, key_files[1])
     assert build_application(SETUP, secrets, renewed, key_files[1]) == renewed
     later = build_application(SETUP, {"password": b"second"}, renewed, key_files[1])

@@ -20,9 +20,8 @@ from deploy.status.judging.cluster_view import (
     parse_demo_writes,
     parse_haproxy_stats,
 )
-from deploy.status.judging.heartbeat_size import predict_page_bytes
 from deploy.status.reading import fetch
-from deploy.status.reading.fetch import PARSE_ERRORS, FetchResult, load_cluster_endpoints
+from deploy.status.reading.fetch import FetchResult, load_cluster_endpoints
 from deploy.status.reading.node_view import build_node_view
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.deploy.support import fake_nodes
@@ -148,13 +147,3 @@ def test_odd_load_balancer_statistics_give_printable_text(body):
 def test_odd_demo_writes_are_parsed_or_reported(body):
     writes = parse_demo_writes(respond(body))
     assert abs(writes.since) < fetch.MAX_PLAUSIBLE_NUMBER
-
-
-@seeded(100)
-@given(mutate((RECORDED / "marker.html").read_bytes()))
-def test_odd_heartbeat_has_size_or_raises_declared_error(page):
-    try:
-        size = predict_page_bytes(page.decode(), can_shorten=True)
-    except PARSE_ERRORS:
-        return
-    assert size > 0

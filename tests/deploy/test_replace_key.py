@@ -7,13 +7,17 @@ import pytest
 from agent.protocol.marker import compute_key_id
 from deploy.node_programs import node_program
 from deploy.operations.nodes.access import NodeAccess
+from deploy.release.application_files import decrypt_secrets
 from deploy.release.edit import WEBHOOK_URL_PATTERN
 from deploy.release.signing import decrypt_text, write_key_file
+from tests.deploy import test_application
 from tests.deploy.support import fake_cluster
 from tests.deploy.support.fake_nodes import NODES
 from tests.support.missing_program import build_path_without
+from tests.support.rotation import rotate_with_released_command
 
 cluster = fake_cluster.cluster
+app = test_application.app
 WEBHOOK_URL = "https://hooks.example.com/shop"
 
 
@@ -65,11 +69,13 @@ def nodes(cluster, tmp_path, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rotates", [False, True])
-def test_key_of_interrupted_replacement_is_replaced_too(cluster, nodes, *, rotates):
+def test_key_of_interrupted_replacement_is_replaced_too(
+    cluster, nodes, tmp_path_factory, *, rotates
+):
     leaked_key = nodes.interrupt_replacement(node_program.read_progress)
     assert leaked_key in nodes.read_keys()
     if rotates:
-        cluster.run_checked("keys", "rotate")
+        rotate_with_released_command(cluster.state, tmp_path_factory)
     cluster.run_checked("keys", "replace")
     new_key = (cluster.state / "cluster.key").read_text().strip()
     assert nodes.read_keys() == {new_key}
@@ -106,3 +112,21 @@ def test_missing_openssl_is_named_before_a_new_key_exists(cluster, nodes, tmp_pa
     assert "openssl is required" in str(cluster.run("keys", "replace").exception)
     assert not (cluster.state / "cluster.key.new").exists()
     assert nodes.read_keys() == {fake_cluster.CLUSTER_KEY}
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("nodes")
+def test_files_and_secrets_get_the_new_key_without_the_original_files(app):
+    key_file = app.cluster.state / "cluster.key"
+    (app.folder / "password").write_bytes(b"made-up")
+    app.write_files({"setup.sh": "#!/bin/sh\n"}, 'secrets = ["password"]')
+    app.publish()
+    version, files = app.application.version, app.decrypt_published_files()
+    (app.folder / "password").unlink()
+    output = app.cluster.run_checked("keys", "replace")
+    assert fake_cluster.CLUSTER_KEY not in key_file.read_text()
+    assert key_file.read_text().strip() not in output
+    assert app.decrypt_published_files() == files
+    assert decrypt_secrets(app.application, key_file) == {"password": b"made-up"}
+    app.publish()
+    assert app.application.version == version

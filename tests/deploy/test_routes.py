@@ -7,6 +7,7 @@ import shutil
 import pytest
 
 from tests.support.builds import add_large_build, assert_node_installs
+from tests.support.rotation import rotate_with_released_command
 from tests.support.routes import (
     CLUSTER,
     add_operator,
@@ -138,7 +139,7 @@ def test_own_tools_route_carries_a_large_build(network):
     assert "-ledger.zip" not in output
 
 
-def test_join_route_and_key_commands_carry_a_large_build(network):
+def test_join_route_and_key_commands_carry_a_large_build(network, tmp_path_factory):
     ann = prepare_operator(network, ADDRESSES)
     tree = add_large_build(ann.project)
     ann.type(f"active-passive join nodes_info.json --load-balancer {BALANCER}")
@@ -149,7 +150,10 @@ def test_join_route_and_key_commands_carry_a_large_build(network):
     bob = network.add_computer("bob")
     add_operator(ann, bob, f"{ADDRESSES['db-a']} --load-balancer {BALANCER}")
     network.served.path = bob.state / "site"
-    assert "warning" not in bob.change("active-passive keys rotate")
+    # The nodes and today's command must follow a rotation that an earlier version has published.
+    rotate_with_released_command(bob.state, tmp_path_factory, bob.environment)
+    bob.change("active-passive drain db-c")
+    assert {node.read_keys()[-1] for node in network.nodes.values()} == {bob.read_cluster_key()}
     assert_node_installs(network.nodes["db-b"], tree)
     replace_key(network, bob)
     assert_node_installs(network.nodes["db-c"], tree)

@@ -130,7 +130,7 @@ def test_old_cluster_can_still_be_drained(cluster):
 
 
 @pytest.mark.usefixtures("nodes")
-@pytest.mark.parametrize("command", ["stop", "start", "keys rotate"])
+@pytest.mark.parametrize("command", ["stop", "start"])
 @pytest.mark.parametrize("is_site_old", [True, False], ids=["site", "node"])
 def test_commands_that_would_misread_old_agents_refuse_them(cluster, command, is_site_old):
     if is_site_old:

@@ -9,7 +9,7 @@ from deploy.cli.plan import plan_command
 from deploy.cluster.settings import Settings
 from deploy.release.edit import (
     build_first_release,
-    rotate_cluster_key,
+    reencrypt_release,
     serialize_release,
     set_webhook,
 )
@@ -54,22 +54,16 @@ def test_webhook_url_is_encrypted_in_cluster_config(key):
     assert set_webhook(release, "", key) == RELEASE_WITHOUT_WEBHOOK
 
 
-def test_key_rotation_reencrypts_webhook_url(key):
-    new_key = "ab" * 32
-    release = rotate_cluster_key(
-        set_webhook(RELEASE_WITHOUT_WEBHOOK, WEBHOOK_URL, key), new_key, key
-    )
-    assert decrypt_text(release.cluster_key or "", key) == new_key
-    assert decrypt_as_node(release.encrypted_webhook_url, new_key) == WEBHOOK_URL
+def test_webhook_url_gets_a_new_key_unless_it_cannot_be_decrypted(key):
+    new_key = key.with_name("new.key")
+    new_key.write_text("ab" * 32 + "\n")
+    before = set_webhook(RELEASE_WITHOUT_WEBHOOK, WEBHOOK_URL, key)
+    release, _ = reencrypt_release(before, [key], new_key)
+    assert decrypt_as_node(release.encrypted_webhook_url, "ab" * 32) == WEBHOOK_URL
     assert decrypt_text(release.encrypted_webhook_url, key, b"https.*") is None
     assert decrypt_text("no base64", key) is None
-
-
-def test_key_rotation_keeps_webhook_url_that_it_cannot_decrypt(key):
-    release = set_webhook(RELEASE_WITHOUT_WEBHOOK, WEBHOOK_URL, key)
     key.write_text("cd" * 32 + "\n")
-    rotated = rotate_cluster_key(release, "ab" * 32, key)
-    assert rotated.encrypted_webhook_url == release.encrypted_webhook_url
+    assert reencrypt_release(before, [key], new_key) == (before, ["the webhook"])
 
 
 def test_plan_command_does_not_print_webhook_url():

@@ -108,7 +108,7 @@ def test_secrets_reach_all_nodes_without_leaking(tmp_path):
 
     (rollout.folder / "db-password").unlink()
     old_key = (LAB_STATE_DIR / "cluster.key").read_text()
-    rollout.run("keys", "rotate")
+    rollout.run("keys", "replace")
     assert (LAB_STATE_DIR / "cluster.key").read_text() != old_key
     rollout.run("lab", "off", "node3")
     run_and_check(["umount", str(cluster.get_root("node3"))])

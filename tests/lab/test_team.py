@@ -194,7 +194,6 @@ def test_removed_operator_and_lost_computer_reveal_no_later_secret(tmp_path):
         assert_names(bob.run(*publish), "db-password")
         assert read_passwords(cluster) == {"right-second"}
 
-        alice.run("keys", "rotate")
         assert "keys replace" in alice.run("keys", "remove", "bob")
         started_at = time.time()
         assert "`active-passive recover ADDRESS`" in alice.run("keys", "replace")

@@ -13,19 +13,20 @@ from enum import Enum
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import click
+
 from agent.config.release import Release
 from agent.protocol.marker import compute_key_id
 from deploy import PROJECT_NAME, CommandError
 from deploy.node_programs import node_program
+from deploy.operations.azure.lazy_import import import_azure_operations
 from deploy.operations.change.apply_release import (
     APPLY_SLACK_SECONDS,
     APPLY_TIMEOUT_PERIODS,
     ClusterSession,
     announce_and_publish,
-    refresh_key_tag,
     require_latest_release,
     require_root_for_lab,
-    warn_if_interrupted,
 )
 from deploy.operations.change.release_site import open_release_site
 from deploy.operations.change.signing_key import resolve_signing_key
@@ -115,6 +116,36 @@ def replace_cluster_key(session: ClusterSession) -> KeyReplacement:
     session.echo(f"Removed the old cluster keys from {', '.join(finished)}.")
     refresh_key_tag(session)
     return KeyReplacement(release, list_problems(release, finished, progress))
+
+
+@contextmanager
+def warn_if_interrupted(warning: str) -> Iterator[None]:
+    """Print a warning if an error or Ctrl-C ends the block."""
+    is_finished = False
+    try:
+        yield
+        is_finished = True
+    finally:
+        if not is_finished:
+            click.echo(warning, err=True)
+
+
+def refresh_key_tag(session: ClusterSession) -> None:
+    """Try to write the new cluster key's fingerprint into the tag of an Azure resource group.
+
+    `azure up` prefers the fingerprint in the signed release, but needs the tag to repair a storage
+    account that is closed or has lost the release. The role Reader may not write the tag.
+    """
+    state = StateDir(session.state_dir)
+    if not state.is_on_azure:
+        return
+    try:
+        import_azure_operations().update_key_tag(state.read_azure_endpoints(), state.read_key())
+    except CommandError:
+        session.echo(
+            "The resource group's tag `key` could not be updated, and still names an earlier"
+            " cluster key. `azure up` needs the tag only while it cannot read the latest release."
+        )
 
 
 def require_working_quorum(

@@ -52,8 +52,8 @@ def make_files_table(*targets):
     ids=["beside a cache", "run by root", "behind a socket", "job"],
 )
 def test_missing_directory_is_created_for_the_application(node, units, directory, unit_text, owner):
-    files = {"shop.service": unit_text, "web.service": ""}
-    files |= {unit: "" for unit in units if "." in unit}
+    files = {"shop.service": f"[Service]\n{unit_text}", "web.service": "[Service]\n"}
+    files |= {unit: "[Unit]\n" for unit in units if "." in unit}
     output = node.install(make_table(units, [directory]), files)
     assert node.shell(f"stat -c %U {directory}") == owner
     assert_names(output, directory, owner)
