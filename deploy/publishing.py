@@ -21,6 +21,7 @@ from deploy.release.publish import (
     SignedRelease,
     UploadReporter,
     cache_release,
+    erase_public_setup_files,
     ignore_progress,
     is_agent_downgrade,
     publish_release,
@@ -90,6 +91,8 @@ def review_and_publish(
         report=report,
     )
     cache_release(change.folder, publication.after)
+    if change.files:  # New VMs can now get the encrypted files instead.
+        erase_public_setup_files(change.site)
     return replace(publication, file_changes=tuple(review.application.lines))
 
 

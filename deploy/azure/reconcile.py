@@ -66,7 +66,6 @@ from deploy.release.publish import (
     fetch_latest_release,
     find_outdated_files,
     load_cached_release,
-    upload_changed_files,
 )
 from deploy.release.signing import compute_key_fingerprint, is_same_key
 from deploy.release.version_changes import LocalVersion, compare_applications
@@ -76,7 +75,6 @@ CONCURRENT_CHANGE_MESSAGE = (
 )
 
 CAPACITY_STEP = "VM sizes and quotas"
-SETUP_STEP = "setup files"
 ROLE_WAIT = "wait for the storage role"
 """The key in `StepTracker.durations` for the part of the uploads that was spent on this wait."""
 
@@ -196,8 +194,6 @@ def get_site_steps(cluster: AzureCluster) -> dict[str, SiteStep]:
     steps = {}
     if not cluster.plan.web_server_url:
         steps["web site"] = SiteStep(plan_website_change, enable_static_website)
-    if cluster.setup:
-        steps[SETUP_STEP] = SiteStep(plan_setup_change, upload_setup_files)
     steps["release"] = SiteStep(plan_release_change, ensure_release)
     return steps
 
@@ -537,19 +533,6 @@ def enable_static_website(cluster: AzureCluster) -> None:
         return
     body = merge_desired(STATIC_WEBSITE_BODY, cluster.blob_service)
     cluster.client.put_blob_service(cluster.immutable_settings.storage_account, body)
-
-
-def plan_setup_change(cluster: AzureCluster) -> Change:
-    """Return a change that lists the service's setup files which need to be uploaded."""
-    outdated = find_outdated_files(cluster.get_hosted_setup_files(), cluster.served_digests)
-    return Change(Action.UPLOAD if outdated else Action.LEAVE, tuple(outdated))
-
-
-def upload_setup_files(cluster: AzureCluster) -> None:
-    """Upload the service's changed setup files if they are too large for cloud-init user data."""
-    with translate_decode_errors(cluster.blob_endpoint):
-        files = cluster.get_hosted_setup_files()
-        upload_changed_files(cluster.open_site(), files, cluster.report_upload)
 
 
 def plan_release_change(cluster: AzureCluster) -> Change:

@@ -1,7 +1,6 @@
 """The `agent` and `user-data` commands, which print the files that a node is installed from."""
 
 import re
-from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -14,7 +13,7 @@ from agent.config.release import Release
 from deploy import CommandError
 from deploy.cli.cluster_selection import get_state_root
 from deploy.cli.options import PATH_TYPE, key_option, setting_options
-from deploy.cloud_init import embeds_setup_files, find_public_setup_files, render_user_data
+from deploy.cloud_init import embeds_setup_files, render_user_data
 from deploy.cluster.omitted_settings import refuse_omitted_settings
 from deploy.cluster.plan import build_plan
 from deploy.cluster.settings import LOADER_CONF_SETTINGS, Settings, load_settings
@@ -40,6 +39,10 @@ CLUSTER_KEY_HELP = (
     " that cluster's release.json next to the key file. The node then gets the cluster's name,"
     " settings and trusted SSH keys from release.json. Without that file, the node trusts only your"
     " own SSH key."
+)
+OMITTED_FILES_NOTICE = (
+    "The service's files are too large to include in the user data, so the node downloads them with"
+    " the newest release. Publish these same files before you create the VM."
 )
 
 
@@ -127,24 +130,9 @@ def user_data_command(
     if key_file is None:
         click.echo(f"The user data contains the cluster key from {state.key_file}.", err=True)
     if setup_files and not embeds_setup_files(user_data):
-        public_paths = find_public_setup_files([user_data], setup_files)
-        click.echo(describe_omitted_files(settings, public_paths, bootstrap_url), err=True)
+        click.echo(OMITTED_FILES_NOTICE, err=True)
     # Write bytes, because Windows would translate the line endings of text.
     click.echo(user_data.encode(), nl=False)
-
-
-def describe_omitted_files(settings: Settings, paths: Iterable[str], bootstrap_url: str) -> str:
-    """Return how a node gets the files that do not fit, given their paths on the release site."""
-    if settings.service:  # The operator has no copy of the generated files and the archives.
-        return (
-            "The service's files are too large to include in the user data, so the node downloads"
-            " them with the newest release. Publish these same files before you create the VM."
-        )
-    urls = [bootstrap_url.rstrip("/") + path.removeprefix("bootstrap") for path in paths]
-    return (
-        "The setup files are too large to include in the user data. Make them available for the"
-        f" node to download at {', '.join(urls)}."
-    )
 
 
 def validate_bootstrap_url(url: str | None) -> None:

@@ -1,7 +1,7 @@
 """Reads and packages the files of the `setup` setting, which install the operator's application.
 
 Every node gets the files and runs the first one once. They are embedded in the cloud-init user data
-if they fit. Otherwise nodes download them from the release site and verify their SHA-256.
+if they fit. Otherwise nodes download their encrypted copies from the release site.
 """
 
 import functools
@@ -31,6 +31,7 @@ SetupFiles = Mapping[str, bytes]
 """The content of each setup file by file name. The first file is the one to run."""
 
 SETUP_DIR = "/etc/bootstrap/setup"
+PUBLIC_SETUP_PREFIX = "bootstrap/setup/"
 CHECKSUM_FILE_NAME = "setup.sha256"
 """The file that lists the checksums of the setup files, in `sha256sum` format."""
 
@@ -121,8 +122,10 @@ def format_checksums(setup: SetupFiles) -> str:
 
 
 def map_setup_files_to_site_paths(setup: SetupFiles) -> dict[str, bytes]:
-    """Return the files keyed by their paths on the release site, which contain their SHA-256."""
-    return {f"bootstrap/setup/{compute_sha256(data)}/{name}": data for name, data in setup.items()}
+    """Return the files by the paths at which versions up to 0.17.1 published them unencrypted."""
+    return {
+        f"{PUBLIC_SETUP_PREFIX}{compute_sha256(data)}/{name}": data for name, data in setup.items()
+    }
 
 
 def may_fit_into(setup: SetupFiles, limit_bytes: int) -> bool:

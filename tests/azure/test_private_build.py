@@ -1,6 +1,8 @@
 """The public web site has a service's files only in encrypted form, and with the current key."""
 
+import os
 import random
+import subprocess
 
 import pytest
 
@@ -42,7 +44,7 @@ def assert_new_vm_installs_build(ann, network, operator):
 def test_no_blob_has_the_text_of_the_build(ann, network, operator):
     (account,) = operator.azure.accounts.values()
     older_copy = f"bootstrap/setup/{'0' * 64}/ledger.zip"
-    account.containers["$web"][older_copy] = b"what 0.14.0 has uploaded"
+    account.containers["$web"][older_copy] = CODE  # Earlier versions have uploaded such copies.
     account.kinds[older_copy] = "application/zip"
     write_build(ann.project, seed=2)
     ann.change(PUBLISH)
@@ -51,7 +53,24 @@ def test_no_blob_has_the_text_of_the_build(ann, network, operator):
 
     blobs = [blob for container in account.containers.values() for blob in container.items()]
     assert [name for name, content in blobs if CODE in content] == []
-    assert older_copy in dict(blobs)
+
+
+def test_new_vm_gets_a_large_setup_script_from_the_encrypted_release(network, operator):
+    ann = prepare_operator(network, operator)
+    script = b"#!/bin/sh\n# " + CODE + b"\n" + b"# A line of this script\n" * 3000
+    (ann.project / "setup.sh").write_bytes(script)
+    config = ann.project / "cluster.toml"
+    config.write_text(config.read_text().partition("\n[service]\n")[0])
+    ann.set(setup=["setup.sh"])
+    ann.type("active-passive azure up --yes")
+    boot_vm(network, operator, "node1")
+    assert [name for name, content in operator.azure.web_files.items() if CODE in content] == []
+
+    node = network.nodes["node1"]
+    node.prepare_setup(is_first_boot=True)
+    environment = os.environ | {"no_proxy": "*", "SSL_CERT_FILE": node.session.verify}
+    subprocess.run(node.build_setup_command("download"), env=environment, timeout=60, check=True)
+    assert (node.paths.config_dir / "setup/setup.sh").read_bytes() == script
 
 
 @pytest.mark.parametrize("upload", ["release.json.sig", "ledger.zip"])

@@ -2,7 +2,6 @@
 
 import base64
 
-from deploy.cluster.setup_files import map_setup_files_to_site_paths
 from tests.azure.support.fake_azure.model import Fault
 from tests.azure.support.helpers import list_mutations, run_up
 from tests.azure.support.scenarios import write_file
@@ -29,30 +28,18 @@ def test_small_application_files_are_embedded_in_vm_custom_data(operator):
     assert operator.run("plan").code == 0
 
 
-def test_large_application_files_are_uploaded_to_blob_storage(
-    operator,
-):
+def test_large_application_files_are_uploaded_only_in_encrypted_form(operator):
     setup = {"setup.sh": SCRIPT, "app.bin": bytes(range(256)) * 400}
     operator.write_settings(
         setup=[write_file(operator, name, data) for name, data in setup.items()]
     )
-    plan = operator.run("plan")
-    assert plan.code == 3
-    assert "upload    setup files\n          bootstrap/setup/" in plan.output
-    uploads = Fault(lambda r: "/setup/" in r.path, "refused", times=99, status=400, code="Never")
+    uploads = Fault(lambda r: "app.bin" in r.path, "refused", times=99, status=400, code="Never")
     operator.azure.faults.append(uploads)
-    assert "active-passive: setup files: Never" in operator.run("up", "--yes").expect_error()
+    assert "active-passive: release: Never" in operator.run("up", "--yes").expect_error()
     assert not any("virtualMachines" in r.path for r in list_mutations(operator.azure))
     operator.azure.faults.clear()
     run_up(operator)
-    served = map_setup_files_to_site_paths(setup)
-    assert {name: operator.azure.web_files[name] for name in served} == served
-    found = operator.azure.get_cloud_init_files("node1")
-    assert "/etc/bootstrap/setup/setup.sh" not in found
-    listed = found["/etc/bootstrap/first-boot/setup.sha256"]["content"].splitlines()
-    assert [f"bootstrap/setup/{line.replace('  ', '/')}" for line in listed] == [*served]
+    assert "/etc/bootstrap/setup/setup.sh" not in operator.azure.get_cloud_init_files("node1")
+    served = b"".join(operator.azure.web_files.values())
+    assert [name for name, content in setup.items() if content in served] == []
     assert operator.run("plan").code == 0
-    del operator.azure.web_files[[*served][1]]
-    assert "upload    setup files" in operator.run("plan").output
-    run_up(operator)
-    assert [*served][1] in operator.azure.web_files

@@ -140,17 +140,17 @@ def test_failed_boot_of_full_lab_is_blamed_on_memory(set_free_space):
         raise CommandError("node1 did not finish booting.")
 
 
-@pytest.mark.parametrize(("size_mib", "free_mib", "fits"), [(20, 250, 1), (20, 230, 0), (1, 0, 1)])
+@pytest.mark.parametrize(("size_mib", "free_mib", "fits"), [(20, 230, 1), (20, 210, 0), (1, 0, 1)])
 def test_large_build_is_refused_before_it_fills_a_new_lab(
     set_free_space, monkeypatch, size_mib, free_mib, fits
 ):
-    """Each of the three nodes needs three copies, and so does the command."""
+    """Each of the three nodes needs three copies, and the command needs two."""
     monkeypatch.setattr(
         memory_limit, "load_cached_release", lambda _: None
     )  # A lab may be running.
     set_free_space(free_mib)
-    with nullcontext() if fits else raises_naming(CommandError, MEMORY_MESSAGE, "240 MB"):
-        memory_limit.validate_lab_has_room({"app.jar": bytes(size_mib * MIB)}, 3, saved_copies=3)
+    with nullcontext() if fits else raises_naming(CommandError, MEMORY_MESSAGE, "220 MB"):
+        memory_limit.validate_lab_has_room({"app.jar": bytes(size_mib * MIB)}, 3)
 
 
 def test_failed_service_in_a_small_lab_with_room_keeps_its_remedy(cluster, set_free_space):

@@ -12,7 +12,7 @@ from agent.config.release import Release
 from agent.config.settings import Delivery, list_shared_settings
 from agent.util.json_codec import keys_to_attributes
 from deploy import CommandError
-from deploy.cloud_init import find_public_setup_files, render_user_data
+from deploy.cloud_init import render_user_data
 from deploy.cluster.file_record import list_deleted_settings
 from deploy.cluster.nodes_info import build_nodes_info, read_nodes
 from deploy.cluster.omitted_settings import refuse_omitted_settings
@@ -288,9 +288,7 @@ def bring_up_lab(lab: Lab) -> None:
     mount_lab_memory()
     shutdown.start_shutdown_unit()
     if "setup" in lab.plan.settings.explicit_names:
-        # The state directory and the web site each get a copy. Plain setup files get a public one.
-        saved_copies = 2 if lab.plan.settings.service else 3
-        validate_lab_has_room(lab.setup, len(lab.plan.nodes), saved_copies=saved_copies)
+        validate_lab_has_room(lab.setup, len(lab.plan.nodes))
     if lab.packages:
         provide_packages(lab, lab.packages)
     if lab.plan.settings.service:
@@ -430,8 +428,6 @@ def describe_boot_step(stopped_nodes: Sequence[Node]) -> str:
 
 def boot_nodes(lab: Lab, user_data_by_node: Mapping[str, str]) -> None:
     """Install and boot, in parallel, all nodes that are not running, and wait for them."""
-    for name, content in find_public_setup_files(user_data_by_node.values(), lab.setup).items():
-        DirectorySite(cloud_services.LAB_SITE_DIR).write(name, content)
     stopped_nodes = find_stopped_nodes(lab)
     for member in lab.plan.nodes:
         user_data = user_data_by_node[member.name]

@@ -10,14 +10,12 @@ from deploy.release.publish import load_cached_release
 from deploy.state_dir import StateDir
 from deploy.status.explaining.lab_memory import describe_memory_shortage, measure_free_lab_bytes
 
+SAVED_COPIES = 2  # The state directory and the web site each get one.
 COPIES_ON_A_NODE = 2  # A node needs one more while it installs.
 
 
-def validate_lab_has_room(setup: SetupFiles, node_count: int, *, saved_copies: int) -> None:
-    """Raise `CommandError` if a version of the service would fill the lab.
-
-    `saved_copies` is how many copies the command writes to the web site and the state directory.
-    """
+def validate_lab_has_room(setup: SetupFiles, node_count: int) -> None:
+    """Raise `CommandError` if a version of the service would fill the lab."""
     size_bytes = sum(map(len, setup.values()))
     if size_bytes <= PART_BYTES:
         return  # The packages and the data of a small service matter more than its files.
@@ -31,7 +29,7 @@ def validate_lab_has_room(setup: SetupFiles, node_count: int, *, saved_copies: i
         directory = LAB_SITE_DIR / get_application_file_path(application, "")
         installed_bytes = sum(path.stat().st_size for path in directory.glob("*"))
     installing_nodes = 1 if release else node_count  # The nodes of a new lab install all at once.
-    needed_bytes = (saved_copies + installing_nodes) * size_bytes
+    needed_bytes = (SAVED_COPIES + installing_nodes) * size_bytes
     needed_bytes += COPIES_ON_A_NODE * node_count * max(0, size_bytes - installed_bytes)
     free_bytes = measure_free_lab_bytes()
     if needed_bytes > free_bytes:
