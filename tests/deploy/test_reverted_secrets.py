@@ -3,6 +3,9 @@
 import pytest
 
 from agent.util.reason import Reason
+from deploy.cluster.settings import load_settings
+from deploy.release.published_secrets import review_secrets
+from deploy.status.judging.running_cluster import RunningCluster
 from tests.deploy import test_application
 from tests.deploy.support import fake_cluster
 from tests.deploy.test_secrets import (
@@ -75,3 +78,13 @@ def test_secret_that_neither_version_has_is_refused(app):
     fail_release(app, {"renamed": b"new"})
     write_secrets(app, {"misspelled": None})
     assert_names(publish_and_expect_error(app), "misspelled")
+
+
+def test_plan_does_not_refuse_a_revert_although_it_cannot_read_the_site(app):
+    fail_release(app, {})
+    write_secrets(app, {"db-password": None})
+    settings = load_settings(app.folder / "cluster.toml", {})
+    release, state = app.cluster.read_release(), app.cluster.state
+    running = RunningCluster(None, release, state)
+    (message,) = review_secrets(settings, release, state / "cluster.key", running)
+    assert_names(message, "db-password")
