@@ -27,7 +27,7 @@ INTRODUCTION = """\
 To see a command's section in a terminal, add `--help` to the command. Options that several commands
 have are described under [Shared options](#shared-options) or in [Settings](settings.md).
 
-<a id="tab-completion"></a>For tab completion in Bash, add this line to `~/.bashrc`:
+For tab completion in Bash, add this line to `~/.bashrc`:
 
     eval "$(_ACTIVE_PASSIVE_COMPLETE=bash_source active-passive)"\
 """
