@@ -72,6 +72,7 @@ from agent.disk.procedures import (
     revoke_unsafe_initial_copies,
     unbind_directory,
 )
+from agent.disk.remount import remount_shared_directories
 from agent.disk.reservation import DiskError, NvmeDisk, ScsiDisk, reserve_disk
 from agent.disk.service_pause import list_directories_pausing_service, resume_after_killed_commands
 from agent.disk.service_units import DISK_UNIT_LINK, DISK_UNIT_NAME, call_systemctl
@@ -356,6 +357,7 @@ def request_early_check() -> None:
 
 def run_periodic_tasks() -> None:
     """Bring this node up to date with the shared disk, and clean up after operators' commands."""
+    remount_shared_directories()  # The next step would cover an exposed local copy.
     learn_directories_from_shared_disk()
     revoke_unsafe_initial_copies()
     resume_after_killed_commands()

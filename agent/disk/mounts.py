@@ -51,6 +51,17 @@ def find_top_mount(directory: Path) -> Mount | None:
     return next((mount for mount in reversed(stack) if mount.mount_id not in parent_ids), None)
 
 
+def list_mounts_below(top: Mount) -> list[Mount]:
+    """Return the mounts in the subdirectories of a mount, each before the one that it is on."""
+    mounts = read_mounts()
+
+    def list_descendants(parent: Mount) -> list[Mount]:
+        children = [mount for mount in mounts if mount.parent_id == parent.mount_id]
+        return [mount for child in children for mount in (*list_descendants(child), child)]
+
+    return [mount for mount in list_descendants(top) if mount.mount_point != top.mount_point]
+
+
 def parse_mount_path(text: str) -> Path:
     """Return a path from mountinfo, in which the kernel escapes white space in octal."""
     return Path(re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), text))

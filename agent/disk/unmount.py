@@ -14,9 +14,12 @@ from agent.disk.filesystem import run_disk_command
 from agent.disk.findings import DiskFinding, PromotionFailure
 from agent.disk.layout import DISK_COMMAND
 from agent.disk.mounts import (
+    detach_mount,
     find_top_mount,
     list_bind_mount_points,
     list_bind_mounts_from_disk,
+    list_mounts_below,
+    read_mounts,
     shows_empty_tmpfs,
     try_unmount,
 )
@@ -56,6 +59,17 @@ def stop_dependencies_using_disk() -> None:
         print(f"{error}.", file=sys.stderr)
 
 
+def detach_other_filesystems(directory: Path) -> None:
+    """Detach what somebody has mounted below a directory, because that keeps the directory busy."""
+    top = find_top_mount(directory)
+    for mount in list_mounts_below(top) if top else ():
+        # A detached mount of the shared disk itself could stay in use without a trace.
+        has_disk = any(path.is_relative_to(mount.mount_point) for path in list_bind_mount_points())
+        if not has_disk and mount in read_mounts():  # An unmount also removes propagated copies.
+            with contextlib.suppress(DiskError):  # The caller must still flush the disk.
+                detach_mount(mount.mount_point)
+
+
 def unmount_shared_directory(directory: Path) -> None:
     """Unmount a directory that is bind-mounted from the shared disk.
 
@@ -66,6 +80,7 @@ def unmount_shared_directory(directory: Path) -> None:
         if find_directory_users(directory):
             return
         unmount_empty_tmpfs(directory)
+    detach_other_filesystems(directory)
     if retry_while_busy(lambda: try_unmount(directory)):
         return
     # The mount is busy. Block it only if the cluster has made it, and not an administrator. The
@@ -112,6 +127,7 @@ def unmount_disk() -> None:
         # An unmount flushes nothing while another mount namespace still has the file system.
         flush_filesystem(disk_mount.mount_point)
         if not list_bind_mounts_from_disk():
+            detach_other_filesystems(disk_mount.mount_point)
             retry_while_busy(lambda: try_unmount(disk_mount.mount_point))
 
     # Give other namespaces a moment to let go, and then check whether all of the above has worked.

@@ -370,6 +370,35 @@ def test_shared_copy_that_was_moved_by_hand_never_exposes_the_stale_copy(sharing
     assert node1.is_covered()
 
 
+@pytest.mark.parametrize("parent", [DATA, "/srv/active"])
+def test_mounts_below_the_shared_disk_do_not_keep_it_on_the_old_node(sharing, parent):
+    node1, node2 = sharing
+    node1.shell(f"cd {parent}; for d in a a/b; do mkdir $d; mount -t tmpfs foreign $d; done")
+    with node1.start_user(f"{parent}/a/b"):
+        move_role(node1, node2)
+    node1.shell("! grep -e foreign -e /srv/active -e cluster-directories /proc/self/mountinfo")
+    assert node1.refresh() == []
+    assert node2.read() == "more orders"
+
+
+def test_shared_directory_that_somebody_has_unmounted_is_mounted_again(sharing):
+    node1, node2 = sharing
+    node1.shell(f"umount {DATA}")
+    assert node1.refresh() == []
+    assert node1.read() == "more orders"
+    assert node2.refresh() == []
+    assert node2.is_covered()
+
+
+def test_unmounted_directory_stays_so_if_its_local_copy_may_have_newer_data(sharing):
+    node1, _ = sharing
+    node1.shell(f"umount {DATA}; umount {DATA}")
+    node1.write("newer")
+    for _ in range(2):
+        assert node1.refresh() == [("disk_directory_unmounted", "none")]
+    assert node1.read_local() == "newer"
+
+
 def test_operator_cannot_mount_or_unmount_the_disk_behind_the_cluster(sharing):
     node1, node2 = sharing
     by_hand = "env -u CLUSTER_TERM -u SERVICE_RESULT python3 /etc/bootstrap/disk.py"
