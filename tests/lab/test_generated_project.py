@@ -91,7 +91,7 @@ def test_project_survives_a_new_version_a_failed_version_and_a_failover(tmp_path
         assert not has_warning()
 
         write_tree(tmp_path / "dist", {"template": "second price formula", "storage/new/.keep": ""})
-        assert "/opt/billing/storage/new" in lab.publish()
+        assert "/opt/billing/storage/new" in lab.publish(code=1)
         lab.fail_back()
         assert_second_version_serves()
         lab.wait_for("the warning", has_warning, SLOW_SECONDS)

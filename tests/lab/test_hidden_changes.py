@@ -3,12 +3,11 @@
 tests/agent/scripts/test_setup_hidden_changes.py has the quick tests.
 """
 
-import subprocess
 import sys
 
 import pytest
 
-from tests.lab.support.cluster import CHECKOUT, run_cli
+from tests.lab.support.cluster import run_and_check, run_cli
 from tests.lab.support.disk_lab import (
     DISK,
     SLOW_SECONDS,
@@ -56,7 +55,7 @@ def test_publish_and_status_name_a_change_that_the_disk_hides(tmp_path):
             'name = "lab"\nsetup = ["setup.sh"]\nperiod_seconds = 6\nlook_seconds = 2\n'
         )
         command = [sys.executable, "-m", "deploy", "publish", *CLUSTER_OPTION, f"--config={config}"]
-        published = subprocess.check_output(command, cwd=CHECKOUT, text=True, timeout=900)
+        published = run_and_check(command, code=1, timeout_seconds=900)
 
         def has_warning():
             return "setup_changes_hidden" in cluster.list_warning_codes()

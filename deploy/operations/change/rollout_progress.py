@@ -14,6 +14,7 @@ from deploy.operations.change.apply_release import (
 )
 from deploy.operations.change.eligibility import describe_imminent_failback
 from deploy.operations.change.failing_standbys import FailingStandbys, describe_failing_standbys
+from deploy.operations.change.hidden_changes import HiddenChanges
 from deploy.status.explaining.failed_migration import find_rollout_remedy
 from deploy.status.explaining.hints import capitalize, find_remedy
 from deploy.status.explaining.lab_memory import (
@@ -76,7 +77,7 @@ class RolloutMonitor:
         self.is_on_all_nodes = False
         self.has_seen_outage = False
         self.has_seen_full_lab = False
-        self.has_printed_hidden_changes = False
+        self.hidden_changes = HiddenChanges()
         # This stays None if the load balancer cannot be reached from this computer.
         self.last_served_at: float | None = None
         self.failback_due_at: float | None = None
@@ -167,11 +168,12 @@ class RolloutMonitor:
                 continue
             if judge_version(node, version) == VersionState.INSTALLED:
                 self.progress.report(node.node, f"version {version} is installed")
-                self.print_hidden_changes(node)
             elif (
                 not node.failed_rollout_node
             ):  # All nodes repeat a failure. `has_failed` prints it.
                 self.progress.report(node.node, node.rollout_message or "")
+        self.hidden_changes.observe(view, version)
+        self.progress.report("shared disk", self.hidden_changes.warning or "")
         self.progress.report("action needed", describe_needed_action(view))
 
     def should_await_failback(self, view: ClusterView, release: Release) -> bool:
@@ -214,12 +216,6 @@ class RolloutMonitor:
     def measure_outage_seconds(self) -> float:
         """Return how long ago clients were last seen to be served, or 0 if they never were."""
         return 0 if self.last_served_at is None else time.monotonic() - self.last_served_at
-
-    def print_hidden_changes(self, node: NodeView) -> None:
-        """Print once that the shared disk hides changes of the version that a node has."""
-        if not self.has_printed_hidden_changes and (message := describe_hidden_changes(node)):
-            self.session.echo(message)
-            self.has_printed_hidden_changes = True
 
     def has_failed(self, view: ClusterView, release: Release) -> bool:
         """Return whether the rollout can no longer end in a success, so that waiting is useless."""
@@ -292,14 +288,6 @@ def describe_stopped_rollout(view: ClusterView, report: NodeView, journal: str =
     """Return the failure that a node reports and what to do, given the errors in the journal."""
     remedy = capitalize(find_rollout_remedy(report, view.nodes, journal))
     return f"The rollout has stopped, because {report.rollout_message}. {remedy}."
-
-
-def describe_hidden_changes(node: NodeView) -> str | None:
-    """Return a node's warning that the shared disk hides changes of its version, or None."""
-    for warning in node.warnings:
-        if warning.code == "setup_changes_hidden":
-            return f"warning: {warning}."
-    return None
 
 
 def describe_needed_action(view: ClusterView) -> str:

@@ -22,6 +22,7 @@ from deploy.operations.change.apply_release import (
     wait_for_publication,
 )
 from deploy.operations.change.failed_version import Fallback
+from deploy.operations.change.hidden_changes import HiddenChanges
 from deploy.operations.change.rollout_holds import (
     find_rollout_hold,
     find_update_obstacle,
@@ -277,6 +278,7 @@ class ReleaseWatcher:
         self.state = StateDir(session.state_dir)
         self.cluster = load_cluster_endpoints(session.state_dir)
         self.view = fetch_cluster_view(self.cluster)
+        self.hidden_changes = HiddenChanges()
         # Nodes that do not answer at first are given up sooner than those that fall silent.
         self.expects_answers = self.view.is_reachable
         is_served = self.view.verdict == Verdict.SERVED
@@ -303,13 +305,26 @@ class ReleaseWatcher:
                 if not self.is_port_hidden:
                     request = self.follow_rollout(publication)
             self.print_omitted_nodes(release)
-        request = replace(request, conclude=self.conclude)
+        request = replace(self.require_visible_changes(request, release), conclude=self.conclude)
         return report_result(self.session, publication, request, self.view)
+
+    def require_visible_changes(self, request: ChangeRequest, release: Release) -> ChangeRequest:
+        """Return a request that fails if the service does not get a change of its setup script."""
+        self.hidden_changes.observe(self.view, get_version(release))
+        if not self.hidden_changes.warning or not is_request_complete(self.view, release, request):
+            return request
+        failure = (
+            f"Version {get_version(release)} serves and stays published, but"
+            f" {self.hidden_changes.warning}."
+        )
+        return replace(request, is_fulfilled=lambda *_: False, explain_failure=lambda *_: failure)
 
     def follow_rollout(self, publication: Publication) -> ChangeRequest:
         """Wait for the end of the rollout, keep the last view, and return what was waited for."""
+        monitor = ReleaseMonitor(self.session)
+        monitor.hidden_changes = self.hidden_changes
         request = replace(
-            ReleaseMonitor(self.session).build_request(),
+            monitor.build_request(),
             tests_service_port=not self.is_port_hidden,
             tolerated_unreachable_polls=TOLERATED_UNREACHABLE_POLLS if self.expects_answers else 0,
         )

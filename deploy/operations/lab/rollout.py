@@ -4,11 +4,8 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 
 from deploy.operations.change.failing_standbys import FailingStandbys, describe_failing_standbys
-from deploy.operations.change.rollout_progress import (
-    ProgressLog,
-    describe_hidden_changes,
-    describe_needed_action,
-)
+from deploy.operations.change.hidden_changes import describe_hidden_changes
+from deploy.operations.change.rollout_progress import ProgressLog, describe_needed_action
 from deploy.status.explaining.hints import format_hint, format_name_list
 from deploy.status.explaining.lab_memory import (
     describe_memory_shortage,
@@ -161,7 +158,7 @@ def follow_rollout(
         elif now - last_progress_at >= grace_seconds:
             break
     if hidden_changes:
-        echo(hidden_changes)
+        echo(f"warning: {hidden_changes}.")
     return view
 
 
