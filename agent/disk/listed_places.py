@@ -25,6 +25,11 @@ PACKAGE_PLACES = (
 """The scratch and configuration directories of well-known packages."""
 PLACES_WITHOUT_ENTRY = (MOUNT_POINT, *SCRATCH_PLACES, *PACKAGE_PLACES)
 
+# The installer makes writes to other places fail, and the agent finds those in the journal.
+CONFINEMENT_DROP_IN = "zz-writes-of-cluster.conf"  # With zz, it follows the operator's drop-ins.
+CRON_JOB_IDENTIFIER = "cron-job"
+READ_ONLY_ERROR = "read-only file system"
+
 
 def is_inside_any(path: PurePath, directories: Iterable[str]) -> bool:
     """Return whether a path is one of the directories, or is below one of them."""

@@ -14,6 +14,7 @@ from agent.util.files import EXECUTABLE_PREFIXES
 from agent.util.refusal import RefusalError
 
 CRON_LAUNCHER_PATH = "/usr/local/lib/active-passive/run-cron-job"
+CRON_CONFINEMENT_PATH = "/usr/local/lib/active-passive/confine-cron-job"
 CRON_JOBS_DIR = "/usr/local/lib/active-passive/cron"
 SYSTEM_CRONTAB = "/etc/crontab"
 ANACRONTAB = "/etc/anacrontab"
@@ -47,8 +48,11 @@ fi
 [ -e /run/bootstrap/starts ] || exit 0
 # This file exists after `active-passive stop`, when an operator may be restoring the data.
 [ ! -e /etc/tmpfiles.d/stop-of-cluster.conf ] || exit 0
+# This program exists unless `local_directories` lets the jobs write everywhere.
+confine=${0%/*}/confine-cron-job
+[ -e "$confine" ] || confine=
 HOME=$(getent passwd "$1" | cut -d : -f 6) LOGNAME=$1 \\
-    exec /usr/bin/setpriv --reuid="$1" --regid="$(id -g "$1")" --init-groups "$2"
+    exec $confine /usr/bin/setpriv --reuid="$1" --regid="$(id -g "$1")" --init-groups "$2"
 """
 
 

@@ -208,6 +208,7 @@ def build_test_service(directory: Path) -> Service:
         "packages": ["apache2"],
         "units": [SERVICE_UNIT],
         "directories": [node_probe.SHARED_VALUES_FILE.parent.as_posix()],
+        "local_directories": [node_probe.VALUES_PAGE.parent.as_posix()],
         "check": f"http://localhost/{node_probe.VALUES_PAGE.name}",
     }
     return parse_service(ConfigText(directory / "cluster.toml", ""), table, ())

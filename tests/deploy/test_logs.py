@@ -7,6 +7,7 @@ import pytest
 
 from deploy.cli.shell import logs_command
 from tests.deploy.support import fake_nodes
+from tests.support.messages import assert_names
 
 cluster = fake_nodes.cluster
 
@@ -65,3 +66,17 @@ def test_summary_has_the_line_that_continues_an_error(cluster, fake_program, tmp
     summary = cluster.run(logs_command, "node2").output.partition("The latest errors")[2]
     assert "psql -c DELETE" in summary
     assert "A request" not in summary
+
+
+def test_failed_write_leads_to_the_missing_entry(cluster, fake_program, tmp_path):
+    entries = [
+        say("wiki.service", "open /opt/wiki/uploads/1: read-only file system"),
+        say("loader.service", "open /etc/bootstrap/term: read-only file system"),
+    ]
+    fields = {"__REALTIME_TIMESTAMP": 1, "__CURSOR": 1}
+    journal = tmp_path / "journal"
+    journal.write_text("".join(f"{json.dumps(entry | fields)}\n" for entry in entries))
+    fake_program("ssh", f"cat '{journal}'")
+    advice = cluster.run(logs_command, "node2").output.partition("\n\n")[2]
+    assert_names(advice, "wiki.service", "/opt/wiki/uploads/1", "`local_directories`")
+    assert "loader" not in advice

@@ -17,7 +17,7 @@ from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "1947f02e7248451ee2fef21ccd2f296906b8be8cdc39188fd39be1ab7553c9b2",
+    INSTALLER_ENTRY_MODULE: "8a4b1fb134af00862ddc92e5aab17c2f7923d3e69bdf76f334aa2b7d7bc657aa",
     CHECK_ENTRY_MODULE: "8c7dda4e3d9a74d49fad71c6001680d2648bb4d5d644ddb7543c38f9e37f69e6",
 }
 """The hashes of the bundled programs, recorded here so that their test needs no Git history."""

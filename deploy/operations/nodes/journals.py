@@ -19,7 +19,9 @@ from typing import IO, NamedTuple
 
 import click
 
+from agent.disk.failed_writes import explain_failed_writes
 from agent.installer.description import CHECK_UNIT
+from agent.service.systemd import DISK_UNIT
 from deploy import CommandError
 from deploy.node_programs import node_program
 from deploy.operations.nodes.access import (
@@ -30,7 +32,7 @@ from deploy.operations.nodes.access import (
     encode_call,
 )
 from deploy.status.judging.failing_nodes import SETUP_UNIT
-from deploy.status.reading.fetch import PARSE_ERRORS
+from deploy.status.reading.fetch import PARSE_ERRORS, sanitize_text
 
 MAX_ENTRIES_PER_NODE = 50_000
 MAX_ENTRY_BYTES = 1 << 20
@@ -47,7 +49,8 @@ TALKATIVE_UNITS = {"loader.service", "patch.service", SETUP_UNIT}
 """These units mention errors even when all is well, so they count only if they have failed."""
 ERROR_PATTERN = re.compile(
     r"error\b|exception\b|fatal|panic|emerg|^E: "
-    r"|invalid\b|unrecognized|denied(?! execution)|no such|no space|not found|already in use",
+    r"|invalid\b|unrecognized|denied(?! execution)|no such|no space|not found|already in use"
+    r"|read-only file system",
     re.IGNORECASE,
 )
 """Most programs write to standard error, whose lines all get the same priority in the journal.
@@ -113,6 +116,7 @@ def print_logs(access: NodeAccess, names: Sequence[str], seconds: int, *, follow
         if errors and sum(map(count_rows, past_entries)) > SCREEN_ROWS:
             click.echo("\nThe latest errors, repeated from above:")
             print_entries(errors)
+        print_failed_writes(past_entries)
         return
     queries = {}
     for name, entries in entries_by_node.items():
@@ -144,6 +148,18 @@ def join_continued_errors(entries: list[JournalEntry]) -> list[JournalEntry]:
             open_errors[origin] = len(joined)
         joined.append(entry)
     return joined
+
+
+def print_failed_writes(entries: list[JournalEntry]) -> None:
+    """Say which entry cluster.toml may lack, if a unit of the service could not write a file."""
+    ignored = {*TALKATIVE_UNITS, DISK_UNIT, CHECK_UNIT}
+    messages = [
+        (sanitize_text(entry.source), entry.message)
+        for entry in sorted(entries, reverse=True)
+        if entry.source.endswith(".service") and entry.source not in ignored
+    ]
+    for advice in explain_failed_writes(messages):
+        click.echo(f"\n{advice}.")
 
 
 def find_errors(entries: list[JournalEntry]) -> list[JournalEntry]:

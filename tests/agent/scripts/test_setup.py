@@ -188,6 +188,14 @@ def test_application_installer_runs_once_in_its_own_directory(node):
         assert (node.etc / "ran").read_text() == "x\n"
 
 
+def test_version_without_a_service_table_ends_the_confinement_of_an_earlier_one(node):
+    drop_in = node.root / "etc/systemd/system/web.service.d" / loader.CONFINEMENT_DROP_IN
+    drop_in.parent.mkdir(parents=True)
+    drop_in.touch()
+    node.install_version({"setup.sh": ONCE})
+    assert not drop_in.exists()
+
+
 def test_failed_application_install_is_retried_with_growing_delay(node):
     node.write_first_boot_files(
         {"setup.sh": b"#!/bin/sh\necho begun\necho no such package >&2\nexit 3\n"}

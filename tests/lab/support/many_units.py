@@ -4,7 +4,7 @@ from tests.lab.support.service_lab import ServiceLab
 from tests.support.builds import write_tree
 
 TIMER_SHARE = 0.4
-BOOT_LOG = "/var/lib/boots"
+BOOT_LOG = "/var/log/boots"
 WEB_UNIT = """\
 [Service]
 ExecStart=/usr/bin/python3 -m http.server -d /srv/web 8080

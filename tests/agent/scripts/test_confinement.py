@@ -1,0 +1,120 @@
+"""Test which units the installer confines, and run a confined cron job with real mounts.
+
+tests/lab/test_confinement.py shows what systemd makes of the drop-ins.
+"""
+
+import os
+import shlex
+
+import pytest
+
+from agent.disk.listed_places import CONFINEMENT_DROP_IN
+from agent.installer.cron import CRON_CONFINEMENT_PATH
+from tests.agent.support.disk_nodes import boot_disk_nodes
+from tests.agent.support.installer_node import USER_IDS, InstallerNode
+from tests.support.messages import assert_names
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.getuid() != 0, reason="needs root to mount")]
+
+SHOP = 'units = ["shop"]'
+PLAIN = "[Service]\n"
+
+
+@pytest.fixture
+def node(tmp_path):
+    with boot_disk_nodes(tmp_path) as (first, _):
+        node = InstallerNode(first, tmp_path)
+        node.shell("rm -r /var/lib/mysql /var/lib/redis")
+        yield node
+
+
+def list_confined(node):
+    drop_ins = node.get_path("/etc/systemd/system").glob(f"*.d/{CONFINEMENT_DROP_IN}")
+    return {drop_in.parent.stem for drop_in in drop_ins}
+
+
+def read_paths(node, key):
+    lines = node.read(f"/etc/systemd/system/shop.service.d/{CONFINEMENT_DROP_IN}").splitlines()
+    values = [line.partition("=")[2] for line in lines if line.startswith(f"{key}=")]
+    return {path.lstrip("-") for path in shlex.split(" ".join(values))}
+
+
+def test_own_units_and_what_they_start_are_confined_until_everything_is_listed(node):
+    for name, text in {
+        "worker": "",
+        "vendor": "",
+        "always": "WantedBy=multi-user.target\n",
+    }.items():
+        node.write(f"/etc/systemd/system/{name}.service", text)
+    node.write("/run/packaged-units/multi-user.target")
+    node.write("/var/lib/dpkg/info/vendor.list", "/etc/systemd/system/vendor.service\n")
+    table = 'units = ["shop", "mariadb", "nightly.timer"]'
+    shop = "Wants=worker.service vendor.service always.service missing.service\n"
+    node.install(
+        table, {"shop.service": shop, "nightly.timer": "[Timer]\n", "nightly.service": PLAIN}
+    )
+    assert list_confined(node) == {"shop.service", "worker.service", "nightly.service"}
+    node.install(f'{table}\nlocal_directories = ["/"]')
+    assert list_confined(node) == set()
+
+
+@pytest.mark.parametrize(
+    ("command", "is_confined"),
+    [
+        ("/usr/bin/blobfuse2 mount /mnt/blobs", False),
+        ("/usr/bin/podman run --cgroups=disabled shop", False),
+        ("/bin/sh -ec mkdir -p /mnt/a; mount -t cifs //a/b /mnt/a", False),
+        ("/bin/sh /srv/mounts.sh", False),
+        ("/bin/sh /srv/talks.sh", True),
+        ("/usr/bin/podman exec db pg_dump", True),
+        ("/opt/shop --mount /shop", True),
+    ],
+)
+def test_unit_that_mounts_for_the_node_is_not_confined(node, command, is_confined):
+    node.write("/srv/mounts.sh", "mountpoint /mnt/a || mount /mnt/a\n")
+    node.write("/srv/talks.sh", "# mount /mnt/a\necho cannot mount it\nmount | grep a\n")
+    # The fake systemctl prints the lines of a unit file as they are.
+    shown = f"{{ path=a ; argv[]={command} ; ignore_errors=no ; pid=0 ; code=(null) ; status=0/0 }}"
+    node.install(SHOP, {"shop.service": f"ExecStart={shown}\n"})
+    assert bool(list_confined(node)) == is_confined
+
+
+@pytest.mark.parametrize(
+    ("setting", "closed"),
+    [
+        ("ProtectSystem=strict", {"/var/log", "/etc/shop", "/srv/active"}),
+        ("ProtectSystem=full", {"/etc/shop", "/etc/postgresql"}),
+        ("ProtectHome=read-only", {"/home"}),
+        ("ReadOnlyPaths=-/var", {"/var/log", "/var/cache"}),
+        ("TemporaryFileSystem=/var/cache:ro", {"/var/cache"}),
+        ("BindReadOnlyPaths=/opt/logs:/var/log:rbind", {"/var/log"}),
+    ],
+)
+def test_hardening_of_the_unit_is_not_weakened(node, setting, closed):
+    table = f'{SHOP}\nlocal_directories = ["/etc/shop", "/home"]'
+    node.install(table, {"shop.service": PLAIN})
+    assert closed <= read_paths(node, "ReadWritePaths")
+    node.install(table, {"shop.service": f"{setting}\n"})
+    assert closed.isdisjoint(read_paths(node, "ReadWritePaths"))
+
+
+def test_missing_local_directory_belongs_to_the_unit_that_needs_it(node):
+    node.shell("install -d -o redis /srv/existing")
+    table = 'units = ["mariadb", "shop"]\n'
+    table += 'local_directories = ["/srv/a/thumbnails", "/srv/mysql/sort", "/srv/existing"]'
+    node.install(table, {"shop.service": "User=shop\n"})
+    owners = node.shell("stat -c %u /srv/a/thumbnails /srv/mysql/sort /srv/existing").split()
+    assert owners == [str(USER_IDS[name]) for name in ("shop", "mysql", "redis")]
+
+
+def test_cron_job_can_write_only_to_listed_places_and_shares(node):
+    node.fake_program("dpkg-query", "echo cron installed")
+    node.shell("""
+        mkdir -p /etc/listed /etc/share /etc/unlisted; mount -t tmpfs none /etc/share
+    """)
+    table = f'{SHOP}\nlocal_directories = ["/etc/listed"]\nfiles = {{ "/etc/cron.d/a" = "a.cron" }}'
+    node.install(table, {"shop.service": PLAIN, "a.cron": "@daily root true\n"})
+    job = "touch /etc/listed/a /etc/share/a /etc/unlisted/a; exit 3"
+    output = node.shell(f"{CRON_CONFINEMENT_PATH} sh -c '{job}'", code=3)
+    assert_names(output, "/etc/unlisted/a", "Read-only file system")
+    node.shell("ls /etc/listed/a /etc/share/a; mkdir /etc/unlisted/a")

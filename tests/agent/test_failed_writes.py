@@ -1,0 +1,44 @@
+"""Test that the errors of common programs lead to the place that cluster.toml lacks."""
+
+import pytest
+
+from agent.disk.failed_writes import explain_failed_writes, find_unwritable_path
+from tests.support.messages import assert_names
+
+PATH = "/opt/wiki/uploads/7.png"
+ERRORS = [
+    f"OSError: [Errno 30] Read-only file system: '{PATH}'",
+    f"Error: EROFS: read-only file system, open '{PATH}'",
+    f"java.io.FileNotFoundException: {PATH} (Read-only file system)",
+    f"POST /upload: open {PATH}: read-only file system",
+    f"file_put_contents({PATH}): Failed to open stream: Read-only file system in /opt/a.php on 3",
+    f"/opt/a.rb:3:in 'write': Read-only file system @ rb_sysopen - {PATH} (Errno::EROFS)",
+    f"System.IO.IOException: Read-only file system : '{PATH}'",
+    f"/opt/job.sh: 4: cannot create {PATH}: Read-only file system",
+    f"/usr/bin/touch: cannot touch '{PATH}': Read-only file system",
+]
+
+
+@pytest.mark.parametrize("message", ERRORS)
+def test_path_is_found_in_the_error(message):
+    assert find_unwritable_path(message) == PATH
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        "sqlite3.OperationalError: attempt to write a readonly database",
+        "/opt/job.sh: line 4: report.txt: Read-only file system",
+    ],
+)
+def test_unit_is_named_if_its_error_has_no_absolute_path(message):
+    (advice,) = explain_failed_writes([("wiki.service", message)])
+    assert_names(advice, "wiki.service", "`local_directories`")
+    assert "/opt/job" not in advice
+
+
+def test_no_entry_is_advised_where_none_would_help():
+    paths = ["/var/lib/wiki/db", "/srv/active/db", "/sys/fs/cgroup/a"]
+    messages = [("wiki.service", f"open {path}: read-only file system") for path in paths]
+    messages.append(("wiki.service", "open /opt/wiki/db: permission denied"))
+    assert explain_failed_writes(messages, ["/var/lib/wiki"]) == []
