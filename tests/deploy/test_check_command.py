@@ -13,7 +13,7 @@ cluster = fake_nodes.cluster
 SUCCESS = "true"
 PACKAGES = {"origin": ["13"], "present": ["nginx"], "manual": ["nginx"]}
 EMPTY_ETC = [0.0, {}, [], {}, {}]
-PULLED_IN = "worker.service runs only on the active node, because shop.service pulls it in."
+PULLED_IN = "worker.service runs only on the active node, because it is tied to shop.service."
 
 
 @pytest.fixture
