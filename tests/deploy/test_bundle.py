@@ -99,7 +99,7 @@ def test_bundle_keeps_only_usage_text_and_module_headings():
     tokens = tokenize.generate_tokens(io.StringIO(SOURCE).readline)
     comments = [token.string for token in tokens if token.type == tokenize.COMMENT]
     assert comments[0] == "#!/usr/bin/env python3"
-    assert len(comments) == 1 + 2 * len(list_headings("loader.py"))  # A path and a summary each.
+    assert len(comments) == 1 + len(list_headings("loader.py"))
 
 
 @pytest.mark.parametrize("program", PROGRAMS)

@@ -17,8 +17,8 @@ from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "8a4b1fb134af00862ddc92e5aab17c2f7923d3e69bdf76f334aa2b7d7bc657aa",
-    CHECK_ENTRY_MODULE: "8c7dda4e3d9a74d49fad71c6001680d2648bb4d5d644ddb7543c38f9e37f69e6",
+    INSTALLER_ENTRY_MODULE: "a7198d1aecd007b2c2787c3fc45965947e78a7913d2b6d802c88f9659b9d9e72",
+    CHECK_ENTRY_MODULE: "94c197c64539025faffe378ed2cbfbe1bead293ed40bb35dd3bb196606b7b12d",
 }
 """The hashes of the bundled programs, recorded here so that their test needs no Git history."""
 EXAMPLES = ("billing", "container", "mariadb", "postgresql", "sftp", "shop")
