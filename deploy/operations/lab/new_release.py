@@ -21,6 +21,6 @@ def adapt_settings_to_lab(settings: Settings) -> Settings:
 def prepare_lab_for_version(settings: Settings, draft: ReleaseDraft) -> None:
     """Offer the nodes a service's packages. Raise `CommandError` if the lab has no room for it."""
     if settings.service:
-        validate_lab_has_room(draft.setup, len(draft.release.nodes), saved_copies=1)
+        validate_lab_has_room(draft.setup, len(draft.release.nodes))
         provide_service_packages(require_lab(), settings.service)
     record_project(settings.file)
