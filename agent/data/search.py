@@ -86,7 +86,8 @@ class DataSearch:
         self.mixed = self.code_directories.union(COMMON_PARENTS, *map(list_ancestors, listed))
         self.since = math.inf
         self.writer_ids = set(profile.writer_ids)
-        self.does_root_write = False
+        self.may_root_write = False  # A unit starts as root, and nothing confines it.
+        self.does_root_write = False  # Such a unit also stays root.
         self.evidence: dict[str, str] = {}
 
     @functools.cached_property
@@ -141,12 +142,14 @@ class DataSearch:
         """Record volumes and open files, and learn under which accounts the service writes."""
         services = [unit for unit in self.profile.units if unit["Id"].endswith(".service")]
         confined = {unit["Id"] for unit in services if unit.get("ProtectSystem") == "strict"}
-        # A job has no process most of the time. A package's server may give up root at once.
-        self.does_root_write = any(
-            is_own_unit(unit) and unit.get("User", "") in ("", "root")
+        root_units = [
+            unit
             for unit in services
-            if unit["Id"] not in confined
-        )
+            if unit["Id"] not in confined and unit.get("User", "") in ("", "root", "nobody")
+        ]
+        self.may_root_write = bool(root_units)
+        # A job has no process most of the time. A package's server may give up root at once.
+        self.does_root_write = any(map(is_own_unit, root_units))
         for process in processes:
             if process.is_in_container:
                 self.examine_volumes(process.pid)
@@ -154,7 +157,7 @@ class DataSearch:
             if process.user_id not in GENERIC_USER_IDS:
                 self.writer_ids.add(process.user_id)
             elif confined.isdisjoint(process.cgroup_names):
-                self.does_root_write = True
+                self.may_root_write = self.does_root_write = True
             for link, target in list_open_files(self.root, process.pid):
                 with contextlib.suppress(OSError):  # The file is closed or deleted.
                     self.examine_open_file(link, target.removeprefix(self.disk.prefix))
@@ -220,7 +223,7 @@ class DataSearch:
     def is_written_by_service(self, path: str, user_id: int) -> bool:
         """Return whether a file that has changed since the installation is the service's work."""
         if user_id in GENERIC_USER_IDS:
-            if path.startswith(("/etc/", f"{self.document_root}/")):
+            if not self.may_root_write or path.startswith(("/etc/", f"{self.document_root}/")):
                 return False
             names = (name.removeprefix(".") for name in path.split("/")[:-1])
             is_written = (

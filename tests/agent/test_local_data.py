@@ -94,7 +94,7 @@ def node(tmp_path, monkeypatch):
         write_program(tmp_path / "systemctl", f"cat {node.root}/run/shown")
         monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
         node.install(local_directories=[])
-        node.set_unit(f"{CONFINED_UNIT}User=shop\n")
+        node.set_unit("Id=shop.service\nUser=shop\nFragmentPath=/usr/lib/shop.service\n")
         node.write("/etc/passwd", f"shop:x:{SERVICE_USER_ID}:1::/home/shop:/bin/sh\n")
         node.write("/run/bootstrap/groups", "/active.slice\n")
         node.write("/run/bootstrap/starts")
@@ -125,6 +125,7 @@ def test_lines_to_paste_keep_what_is_listed_already(node):
     ],
 )
 def test_closed_file_of_the_service_leads_to_its_data_directory(node, file, owned_from, directory):
+    node.set_unit(f"Id=shop.service\nUser={'shop' if owned_from else ''}\n")
     node.write(file, owned_from=owned_from)
     assert node.list_places() == [directory]
 
@@ -134,11 +135,12 @@ def test_what_root_writes_counts_only_if_the_service_could_have_written_it(node)
     node.write("/var/lib/billing/orders")
     node.write("/var/lib/chrony/drift")
     node.write("/root/notes")
+    node.write("/var/lib/shop/written-by-hand")
     node.set_unit(CONFINED_UNIT)
     node.start_service(user=0)
     assert node.list_places() == []
     node.set_unit(f"{OWN_UNIT}Environment=DATA=/var/lib/billing\n")
-    assert node.list_places() == ["/data", "/var/lib/billing"]
+    assert node.list_places() == ["/data", "/var/lib/billing", "/var/lib/shop"]
 
 
 def test_logs_code_shares_logins_and_files_of_other_programs_are_not_reported(node):
@@ -226,6 +228,7 @@ def test_node_reports_its_data_after_its_turn_until_it_is_listed_or_gone(node):
 
 
 def test_written_data_stays_reported_after_the_next_installation(node):
+    node.set_unit(OWN_UNIT)
     orders = node.write("/srv/shop/orders")
     os.utime(node.write("/srv/shop/template"), (0, 0))
     assert node.list_places() == ["/srv/shop"]
@@ -246,7 +249,7 @@ def test_version_from_before_the_key_is_reported_without_a_warning(node):
 def test_service_without_the_table_gets_advice_and_warns_only_of_unused_directories(node):
     (node.paths.config_dir / "setup/service.json").unlink()
     node.write("/etc/systemd/system/active.target.wants/shop.service")
-    node.write("/var/lib/shop/orders")
+    node.write("/var/lib/shop/orders", owned_from="/var/lib/shop")
     assert "docs/setup-scripts.md" in node.advise()[-1]
     assert node.report() == loader.DataReport()
 

@@ -20,6 +20,7 @@ secrets = ["exim.key"]
 [service]
 packages = {list(ORDINARY_SERVERS)}
 units = ["app", "caddy", "exim4", "haproxy", "proftpd"]
+local_directories = ["/"]
 {REDIRECTED_CHECK}
 
 [service.files]

@@ -44,6 +44,7 @@ class Outage(NamedTuple):
     summary: str
     remedy: str
     other_problems: list[Problem]  # The summary does not mention these.
+    details: tuple[str, ...] = ()  # These lines of the cause precede the remedy.
 
 
 def explain_outage(
@@ -96,7 +97,8 @@ def explain_outage(
     if causes and causes[0].priority == Priority.CLUSTER_FAULT:
         # The nodes' faults are then only consequences, and their remedies would not help.
         others = [problem for problem in others if problem.priority != Priority.NODE_FAULT]
-    return Outage(summary, ". ".join(filter(None, steps)), others)
+    details = causes[0].details if causes else ()
+    return Outage(summary, ". ".join(filter(None, steps)), others, details)
 
 
 def _suspect_damaged_data(nodes: Sequence[NodeView], causes: list[Problem]) -> str:

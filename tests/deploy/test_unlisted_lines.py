@@ -1,0 +1,77 @@
+"""`publish`, `status` and `lab up` show the complete lines that list a service's data."""
+
+import pytest
+
+from agent.application.failed_setup import FailedSetup
+from agent.data.unlisted import UnlistedData, UnlistedPlace, format_lines_to_paste
+from agent.features.unlisted_data import describe_unlisted_data
+from agent.util.reason import Reason
+from deploy.operations.change import rollout_progress
+from deploy.operations.lab.rollout import describe_rollout_failure, follow_rollout
+from deploy.status.judging.cluster_view import fetch_cluster_view
+from deploy.status.reading.fetch import load_cluster_endpoints
+from tests.deploy import test_strict_publish
+from tests.deploy.support import fake_cluster
+
+cluster = fake_cluster.cluster
+project = test_strict_publish.project
+
+PATHS = [f"/srv/a-directory-with-a-long-name-{number:02}" for number in range(30)]
+DATA = UnlistedData(tuple(UnlistedPlace(path, "owned") for path in PATHS), ("/var/lib/shop",))
+LINE = '  directories = ["' + '", "'.join(["/var/lib/shop", *PATHS]) + '"]'
+
+
+def refuse_on_node2(project):
+    def report(name):
+        if not project.version:
+            return {}
+        if name != "node2":
+            return project.report_waiting()
+        problem = Reason("setup_failed", "no list has it", cause=Reason("installer_failed", ""))
+        failed = {"failed_setup": FailedSetup(project.version), "setup_unlisted": DATA}
+        return project.report_waiting() | failed | {"setup": problem}
+
+    project.overrides = report
+
+
+def test_parent_replaces_the_entries_inside_it():
+    data = UnlistedData(
+        (UnlistedPlace("/srv/a", "declared"),), ("/srv/a/b", "/srv/ab"), ("/srv/a/c",)
+    )
+    assert format_lines_to_paste(data) == [
+        'directories = ["/srv/ab", "/srv/a"]',
+        "local_directories = []",
+    ]
+
+
+@pytest.mark.slow
+def test_refused_version_ends_the_wait_and_prints_the_lines(project, monkeypatch):
+    monkeypatch.setattr(rollout_progress, "ROLLOUT_TIMEOUT_SECONDS", 3600)
+    refuse_on_node2(project)
+    assert LINE in project.publish(code=1).splitlines()
+    assert LINE in project.cluster.run("status").output.splitlines()
+
+    view = fetch_cluster_view(load_cluster_endpoints(project.cluster.state))
+    views = iter([view, view])
+    follow_rollout(views, project.version, print)
+    assert next(views, None), "`lab up` has gone on waiting"
+    assert LINE in describe_rollout_failure(view, project.version)
+    assert LINE not in describe_rollout_failure(view, "another")
+
+
+@pytest.mark.slow
+def test_status_joins_the_data_of_all_nodes_into_one_line(project):
+    parts = {"node1": DATA.places[:10], "node3": DATA.places[5:]}
+
+    def report(name):
+        data = DATA._replace(places=parts.get(name, ()))
+        return (
+            {"unlisted_data": data, "warnings": [describe_unlisted_data(data)]}
+            if data.places
+            else {}
+        )
+
+    project.overrides = report
+    output = project.cluster.run("status").output
+    assert LINE in output.splitlines()
+    assert output.count(" directories = ") == 1
