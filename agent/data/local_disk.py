@@ -54,8 +54,9 @@ UNWALKED_PLACES = ("/usr/share", "/usr/local/lib", "/usr/local/include")
 """These have tens of thousands of files that never change. Data there needs other evidence."""
 SCRATCH_NAME_PATTERN = re.compile(
     r"__pycache__|\.cache|\.ssh|\.gnupg|\.lesshst|\.viminfo|\.wget-hsts|\.\w+_history"
-    r"|\.sudo_as_admin_successful|swap(file|\.img)|.*\.(pid|pyc)"
+    r"|\.sudo_as_admin_successful|swap(file|\.img)|DATALOSS_WARNING_README\.txt|.*\.(pid|pyc)"
 )
+"""Matches what Python, logins and Azure's agent write wherever they happen to work."""
 
 
 def list_ancestors(path: str) -> list[str]:

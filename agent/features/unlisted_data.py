@@ -146,7 +146,7 @@ class UnlistedDataFeature(Feature):
         self.report = StateFile(self.paths.runtime_dir / DATA_RECORD_NAME, DataReport())
         self.searcher: BackgroundWorker[None] = self.create_worker()
         self.installation = identify_installation(self.paths)
-        self.has_started = False
+        self.reviewed_roles: set[bool] = set()  # A pass has one review for each role, at most.
 
     def after_cycle(self, _: CycleResult) -> Mapping[str, Any]:
         """Start a search if one is due, and return the last report."""
@@ -155,8 +155,9 @@ class UnlistedDataFeature(Feature):
         # The service may write before it serves, and the node may crash before the next search.
         if not self.record.value.is_search_owed and self.paths.start_allowed_flag.exists():
             self.record.save(self.record.value._replace(is_search_owed=True))
-        if not self.has_started and self._is_due(is_serving=is_serving):
-            self.has_started = True
+        is_free = not self.searcher.is_pending and is_serving not in self.reviewed_roles
+        if is_free and self._is_due(is_serving=is_serving):
+            self.reviewed_roles.add(is_serving)
             record = self.record.value
             self.searcher.submit(lambda _: self._review(record, is_serving=is_serving))
         data = self.report.value.data
