@@ -34,7 +34,7 @@ from agent.util.state_file import StateFile
 
 MIN_SEARCH_INTERVAL_SECONDS = 60
 MAX_SEARCH_INTERVAL_SECONDS = 3600
-SEARCH_PAUSE_FACTOR = 3000
+SEARCH_PAUSE_FACTOR = 1500
 """The pause after a search is this many times its processor time, so large disks cost no more."""
 
 
