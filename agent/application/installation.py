@@ -17,7 +17,6 @@ from agent.application.setup_result import find_setup_problem
 from agent.application.state import ApplicationStage, ApplicationState
 from agent.config.installed_secrets import read_setup_checksums
 from agent.data.unlisted import UnlistedData
-from agent.installer.description import UNLISTED_FILE_NAME
 from agent.protocol.rollout_reason import RolloutReason
 from agent.service.records import known_units, linked_units
 from agent.service.systemd import ACTIVE_TARGET
@@ -72,7 +71,7 @@ def read_refused_places(paths: Paths) -> UnlistedData | None:
     problem = find_setup_problem(paths)
     if problem is None or problem.cause is None:  # Only the installer's own refusals have a cause.
         return None
-    data: UnlistedData | None = read_json(paths.config_dir / UNLISTED_FILE_NAME, UnlistedData)
+    data: UnlistedData | None = read_json(paths.refused_places, UnlistedData)
     return data
 
 
@@ -174,7 +173,7 @@ def select_application_version(paths: Paths, state: ApplicationState) -> None:
     # replaced, because a node without any list counts as ready to become active.
     if (paths.config_dir / "setup.done").exists():
         paths.setup_checksums.unlink(missing_ok=True)
-    for name in ("setup.done", "setup.failed", UNLISTED_FILE_NAME):
+    for name in ("setup.done", "setup.failed", paths.refused_places.name):
         (paths.config_dir / name).unlink(missing_ok=True)
     version_hash = state.version[-VERSION_HASH_DIGITS:]
     write_atomic(paths.config_dir / "setup.version", f"{version_hash}\n", sync=True)

@@ -16,7 +16,6 @@ from agent.data.unlisted import UnlistedData, UnlistedPlace, select_outermost_pl
 from agent.disk.directories_conf import read_directories_conf
 from agent.disk.listed_places import is_inside_any
 
-DATA_RECORD_NAME = "unlisted_data.json"
 DATA_SEARCH_SECONDS = 10
 
 

@@ -13,7 +13,6 @@ from typing import Annotated, Any, NamedTuple
 
 from agent.data.profile import ServiceProfile, read_installed_description, read_service_profile
 from agent.data.record import (
-    DATA_RECORD_NAME,
     DATA_SEARCH_SECONDS,
     DataRecord,
     read_node_lists,
@@ -142,8 +141,8 @@ class UnlistedDataFeature(Feature):
 
     def start_run(self) -> None:
         """Load the last results."""
-        self.record = StateFile(self.paths.config_dir / DATA_RECORD_NAME, DataRecord())
-        self.report = StateFile(self.paths.runtime_dir / DATA_RECORD_NAME, DataReport())
+        self.record = StateFile(self.paths.data_record, DataRecord())
+        self.report = StateFile(self.paths.data_report, DataReport())
         self.searcher: BackgroundWorker[None] = self.create_worker()
         self.installation = identify_installation(self.paths)
         self.reviewed_roles: set[bool] = set()  # A pass has one review for each role, at most.

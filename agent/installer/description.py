@@ -16,7 +16,6 @@ LISTEN_PREFIX = "listen:"
 # With this exit code, the installer has explained its failure in a file in /etc/bootstrap.
 EXIT_EXPLAINED = 78
 PROBLEM_FILE_NAME = "setup.problem"
-UNLISTED_FILE_NAME = "setup.unlisted"  # This has the details if the problem is an unlisted place.
 
 
 class NodeService(NamedTuple):

@@ -21,12 +21,13 @@ from agent.data.profile import (
 )
 from agent.data.search import DataSearch, describe_lists
 from agent.data.unlisted import UnlistedData, explain_unlisted_data
-from agent.installer.description import UNLISTED_FILE_NAME, NodeService
+from agent.installer.description import NodeService
 from agent.installer.state_files import load_state_file, save_state_file
 from agent.util.files import read_optional_text, write_atomic
 from agent.util.json_codec import to_json
 from agent.util.refusal import RefusalError
 
+REFUSED_PLACES_PATH = "etc/bootstrap/setup.unlisted"  # This is `Paths.refused_places`.
 INSTALLER_SEARCH_SECONDS = 120
 MAX_SNAPSHOT_DEPTH = 6
 MAX_NAMED_PLACES = 3
@@ -71,7 +72,7 @@ def record_created_places(root: Path, *, keeps_snapshot: bool) -> set[str]:
 @contextlib.contextmanager
 def record_new_places(root: Path, service: NodeService) -> Iterator[None]:
     """Record the directories that the block creates, even if a power cut interrupts it."""
-    (root / "etc/bootstrap" / UNLISTED_FILE_NAME).unlink(missing_ok=True)
+    (root / REFUSED_PLACES_PATH).unlink(missing_ok=True)
     state = load_state_file(root, PLACES_STATE_FILE)
     if not state and not has_had_service(root):
         # No version has written anything here, so all that the accounts own already counts too.
@@ -107,7 +108,7 @@ def refuse_unlisted_places(root: Path, service: NodeService) -> None:
         return
     print("\n".join(explain_unlisted_data(data)))
     # The agent publishes only the beginning of a message, but all of this file.
-    write_atomic(root / "etc/bootstrap" / UNLISTED_FILE_NAME, json.dumps(to_json(data)))
+    write_atomic(root / REFUSED_PLACES_PATH, json.dumps(to_json(data)))
     names = ", ".join(data.paths[:MAX_NAMED_PLACES])
     if len(data.places) > MAX_NAMED_PLACES:
         names += f" and {len(data.places) - MAX_NAMED_PLACES} more"

@@ -5,7 +5,6 @@ from pathlib import Path
 from agent import ConfigError
 from agent.data.profile import read_installed_description, read_service_profile
 from agent.data.record import (
-    DATA_RECORD_NAME,
     DATA_SEARCH_SECONDS,
     DataRecord,
     read_node_lists,
@@ -33,7 +32,7 @@ def advise_on_local_data(paths: Paths, seconds: float = DATA_SEARCH_SECONDS) -> 
         except OSError:
             return ["The search for unlisted data has failed, because systemd did not answer."]
         found = DataSearch(root, profile, found, seconds).run(has_served=True)
-    record = read_json(paths.config_dir / DATA_RECORD_NAME, DataRecord) or DataRecord()
+    record = read_json(paths.data_record, DataRecord) or DataRecord()
     data = select_unlisted(root, update_places(root, record, found), found)
     lines = list(explain_unlisted_data(data)) if data.places else []
     if lines and not read_installed_description(root):

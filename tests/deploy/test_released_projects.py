@@ -17,8 +17,8 @@ from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "a7198d1aecd007b2c2787c3fc45965947e78a7913d2b6d802c88f9659b9d9e72",
-    CHECK_ENTRY_MODULE: "94c197c64539025faffe378ed2cbfbe1bead293ed40bb35dd3bb196606b7b12d",
+    INSTALLER_ENTRY_MODULE: "e1c57d9b6b96401933448d4dfef33217ecf679024887a3880f852edf0e5bb76c",
+    CHECK_ENTRY_MODULE: "4ff1e7efd3b17333097e74fe3fb6c257b5e8a29515cc1efd59bd77ca0fc1205b",
 }
 """The hashes of the bundled programs, recorded here so that their test needs no Git history."""
 EXAMPLES = ("billing", "container", "mariadb", "postgresql", "sftp", "shop")
