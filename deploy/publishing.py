@@ -31,6 +31,11 @@ from deploy.release.site_directories import validate_files_not_deleted
 from deploy.release.version_changes import ApplicationChanges, LocalVersion, compare_applications
 from deploy.state_dir import StateDir
 from deploy.status.judging.running_cluster import RunningCluster
+from deploy.status.judging.stranded_data import (
+    DataSearch,
+    fail_to_search,
+    validate_no_data_is_stranded,
+)
 from deploy.status.judging.upgrade_guard import validate_agent_upgrade
 
 
@@ -47,6 +52,7 @@ class ReleaseChange(NamedTuple):
     installed_signer: str = ""
     version: LocalVersion = LocalVersion()  # What `files` were made from.
     may_downgrade: bool = False  # Whether the agent may be older than that of `previous`.
+    search_data: DataSearch = fail_to_search  # Only the upgrade of an old `[service]` needs this.
 
     @property
     def code(self) -> bytes | None:
@@ -104,6 +110,8 @@ def review_change(change: ReleaseChange, now: float) -> ReleaseReview:
     warnings = []
     if change.has_agent:
         warnings = review_agent(cluster, may_downgrade=change.may_downgrade)
+        service = change.version.service if change.version.setup else None
+        validate_no_data_is_stranded(cluster, release, service, change.search_data)
     key_file = StateDir(folder or Path()).key_file
     validate_files_not_deleted(site, folder, release, change.code, change.files)
     if previous and previous.application and not release.application:

@@ -589,7 +589,14 @@ def publish_cluster_release(cluster: AzureCluster) -> None:
         if draft:
             files = draft.encrypt_files(cluster.state_dir.key_file)
             change = ReleaseChange(
-                site, cluster.latest_release, draft.release, state_path, has_agent=True, files=files
+                site,
+                cluster.latest_release,
+                draft.release,
+                state_path,
+                has_agent=True,
+                files=files,
+                version=LocalVersion(draft.setup, cluster.settings.service),
+                search_data=cluster.search_data,
             )
             publication = review_and_publish(
                 change, key=cluster.signing_key, now=time.time(), report=cluster.report_upload

@@ -8,6 +8,7 @@ import json
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
+from agent.config.settings import REMOVED_SETTING
 from deploy import CommandError
 from deploy.cluster.ports import parse_port_range
 from deploy.cluster.settings import SETTING_FIELDS, SETTINGS_FILE, Settings, split_tag
@@ -29,6 +30,10 @@ MISSING_WEBHOOK_ADVICE = (
     "The cluster has a webhook, but the settings lack `notify`. To keep the webhook, add `notify`"
     ' with its URL. To remove the webhook, write notify = "".'
 )
+
+
+class OmittedSettingsError(CommandError):
+    """Raised with the edits that the settings file needs to keep the cluster as it is."""
 
 
 def format_toml_value(name: str, value: Any) -> str:
@@ -104,12 +109,20 @@ def refuse_omitted_settings(
         paragraphs.append(MISSING_WEBHOOK_ADVICE)
     if has_service and not settings.has_application and "setup" not in settings.explicit_names:
         paragraphs.append(MISSING_SERVICE_ADVICE)
+    refusals = []
     if paragraphs:
         subject = f"{file} omits" if settings.file else f"there is no {file} with the"
-        raise CommandError(
+        refusals.append(
             f"Nothing was changed, because {subject} settings of the existing cluster.\n"
             + "\n\n".join(paragraphs)
         )
+    if settings.removed_line:
+        refusals.append(
+            f"{settings.removed_line}: {REMOVED_SETTING} has no effect, and was removed. Delete"
+            " this line."
+        )
+    if refusals:
+        raise OmittedSettingsError("\n\n".join(refusals))
 
 
 def format_line(settings: Settings, name: str, value: Any, *, is_verified: bool) -> str:

@@ -45,11 +45,14 @@ from tests.lab.support.upgrades import (
     copy_checkout_with_short_trial,
     count_rollbacks,
     extract_release_with_lab,
+    follow_upgrade_steps,
     publish_from,
     repeat_slow_self_checks,
     skip_without_commit,
+    upgrade_service,
 )
 from tests.support.released import PREVIOUS_RELEASE
+from tests.support.upgrade_steps import delete_local_directories
 
 PACKAGE = "mariadb-server"
 PERIOD_SECONDS = 6
@@ -127,19 +130,17 @@ def start_released_version(journey):
     journey.wait_for("node1 active", journey.lab.try_fail_back)
 
 
-def upgrade_agent(journey):
-    change_agent(journey, journey.current)
+def upgrade(journey):
+    follow_upgrade_steps(journey.lab.config, journey.current)
+    change_agent(journey, journey.current, with_service=True)
 
 
 def downgrade_agent(journey):
     change_agent(journey, journey.released)
 
 
-def upgrade_agent_and_installer(journey):
-    change_agent(journey, journey.current, with_service=True)
-
-
 def downgrade_agent_and_installer(journey):
+    delete_local_directories(journey.lab.config)
     change_agent(journey, journey.released, with_service=True)
 
 
@@ -147,8 +148,7 @@ def change_agent(journey, checkout, *, with_service=False):
     """Publish the agent of a checkout, and wait until it has passed its trial on all nodes."""
     old_builds = journey.list_status_values("generation")
     if with_service:
-        seconds = 2 * ROLLOUT_SECONDS  # The agent and the version each have a rollout.
-        publish_from(checkout, f"--config={journey.lab.config}", timeout_seconds=seconds)
+        upgrade_service(journey.lab, checkout)
     else:
         publish_from(checkout)
 
@@ -292,7 +292,7 @@ def check_status(journey):
 
 STEPS = (
     start_released_version,
-    upgrade_agent,
+    upgrade,
     preview_package_update,
     crash_active_node,
     replace_leaked_key,
@@ -304,7 +304,7 @@ STEPS = (
 )
 DOWNGRADE_STEPS = (
     start_released_version,
-    upgrade_agent,
+    upgrade,
     publish_good_version,
     downgrade_agent,
     crash_active_node,
@@ -334,7 +334,7 @@ def test_mariadb_loses_no_write_through_failed_trials_upgrade_and_return(tmp_pat
         start_released_version,
         fail_trial_of_new_agent,
         fail_trial_of_new_files,
-        upgrade_agent_and_installer,
+        upgrade,
         crash_active_node,
         downgrade_agent_and_installer,
         crash_active_node,

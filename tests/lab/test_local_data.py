@@ -73,7 +73,7 @@ def test_new_state_directory_is_refused_and_late_data_stays_reported(tmp_path):
 
     with lab.run():
         unit.write_text(f"{unit.read_text()}StateDirectory=shop\n")
-        output = lab.publish(code=1)
+        output = lab.publish(code=2)
         assert lab.get_active_nodes() == {"node1"}
         paste_printed_lines(lab, output)
         lab.publish()

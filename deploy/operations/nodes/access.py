@@ -270,6 +270,11 @@ def find_active_node(state_dir: Path, access: NodeAccess) -> str:
         return name
     if view.is_reachable:
         raise CommandError(view.summary)
+    return ask_nodes_which_is_active(access)
+
+
+def ask_nodes_which_is_active(access: NodeAccess) -> str:
+    """Log in to the nodes in turn, and return the active one. Raise `CommandError` if none is."""
     problems = []
     for name in access.nodes:
         try:

@@ -33,6 +33,11 @@ class RunningCluster:
         """The status of the nodes, or nothing if their addresses are unknown."""
         return fetch_known_nodes(self.folder)
 
+    @property
+    def active_node(self) -> str | None:
+        """The node that serves or is starting the service, as far as the nodes' status tells."""
+        return next((node.node for node in self.nodes if node.is_elected), None)
+
     @cached_property
     def proven_version(self) -> str | None:
         """The last version that has passed its trial, or None if no node reports one."""

@@ -28,6 +28,7 @@ from tests.lab.support.cluster import (
 from tests.lab.support.marks import make_lab_spec
 from tests.support.released import NO_HISTORY_REASON, PREVIOUS_RELEASE
 from tests.support.run_directory import ROOMY_RUN_OPTIONS, remount_run
+from tests.support.upgrade_steps import paste_service_lines, read_printed_commands
 
 AGENT = build_agent()
 CLUSTER_OPTION = ("--cluster", str(LAB_STATE_DIR))
@@ -156,6 +157,21 @@ def upgrade_to_previous_release(cluster, directory):
     directory.mkdir()
     extract_commit(PREVIOUS_RELEASE, directory)
     replace_agent(cluster, directory)
+
+
+def follow_upgrade_steps(config, checkout=CHECKOUT):
+    """Do what the refusal of an old `[service]` says, except publishing, and return the refusal."""
+    refusal = run_cli("publish", *CLUSTER_OPTION, f"--config={config}", code=2, checkout=checkout)
+    print(refusal, flush=True)
+    paste_service_lines(refusal, config)
+    for command, *arguments in read_printed_commands(refusal):
+        print(run_cli(command, *CLUSTER_OPTION, *arguments, checkout=checkout), flush=True)
+    return refusal
+
+
+def upgrade_service(lab, checkout=CHECKOUT):
+    """Publish a checkout's agent and installer, and wait until both have passed their trials."""
+    publish_from(checkout, f"--config={lab.config}", timeout_seconds=6 * UPGRADE_TIMEOUT_SECONDS)
 
 
 def build_modified_agent(original, replacement):

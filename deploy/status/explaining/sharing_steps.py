@@ -1,0 +1,71 @@
+"""Word the steps that put a node's unlisted data on the shared disk."""
+
+import shlex
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import PurePosixPath
+
+from agent.data.unlisted import UnlistedData, explain_unlisted_data
+from deploy.status.explaining.hints import SHELL_COMMAND, format_name_list
+
+DISK_PROGRAM = "python3 /etc/bootstrap/disk.py"
+
+
+def explain_stranded_data(found: Mapping[str, UnlistedData], active: str | None) -> str:
+    """Return the lines to paste and the commands to run, given the data of each node by name.
+
+    Each command names its node. With `active` instead, a failover could make it share the empty
+    directory of another node.
+    """
+    data = merge_reports(found)
+    lines = list(explain_unlisted_data(data))
+    paths_by_node: dict[str, list[str]] = {}
+    for path in (place.path for place in data.places if place.can_be_shared):
+        holders = [name for name, report in found.items() if has_data_in(report, path)]
+        chosen = active if active and active in holders else holders[0]
+        paths_by_node.setdefault(chosen, []).append(path)
+        if others := [name for name in holders if name != chosen]:
+            lines.append(
+                f"The next steps share the copy of {path} on {chosen}. First copy to that node what"
+                f" you need from the same directory on {format_name_list(others)}."
+            )
+    if paths_by_node:
+        lines.append(
+            "Before you publish, copy the directories that you have added to `directories` to the"
+            " shared disk. The service is down during the copy:"
+        )
+        commands = list_sharing_commands(paths_by_node, active, has_disk=data.has_shared_disk)
+        lines += (f"  {command}" for command in commands)
+    return "\n".join(lines)
+
+
+def has_data_in(report: UnlistedData, directory: str) -> bool:
+    """Return whether a node has reported a directory, or one inside it."""
+    return any(PurePosixPath(path).is_relative_to(directory) for path in report.paths)
+
+
+def merge_reports(found: Mapping[str, UnlistedData]) -> UnlistedData:
+    """Return the outermost places of all nodes, whose reports were compared with the same lists."""
+    places = {PurePosixPath(place.path): place for data in found.values() for place in data.places}
+    outermost = [places[path] for path in sorted(places) if places.keys().isdisjoint(path.parents)]
+    return next(iter(found.values()))._replace(places=tuple(outermost))
+
+
+def list_sharing_commands(
+    paths_by_node: Mapping[str, list[str]], active: str | None, *, has_disk: bool
+) -> Iterator[str]:
+    """Yield the commands that share each node's directories, beginning with the active node."""
+    if not has_disk:
+        yield "active-passive azure up --no-wait   # On your own VMs, attach the disk instead."
+        yield f"{SHELL_COMMAND.format('active')} {DISK_PROGRAM} enable"
+    names = sorted(paths_by_node, key=lambda name: name != active)
+    for name in names:
+        if name != active:
+            yield f"active-passive switchover --to {name}"
+        yield format_add_command(name, paths_by_node[name])
+    if names != [active]:
+        yield "active-passive switchover off"
+
+
+def format_add_command(name: str, paths: Iterable[str]) -> str:
+    """Return the command that shares a node's directories. It refuses unless the node is active."""
+    return f"{SHELL_COMMAND.format(name)} {DISK_PROGRAM} add {shlex.join(paths)}"
