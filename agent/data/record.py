@@ -46,7 +46,7 @@ def has_remaining_data(root: Path, remembered: RememberedPlace) -> bool:
     path = remembered.place.path
     if is_inside_any(PurePosixPath(path), map(str, read_directories_conf(root).stale_local_copies)):
         return False
-    files = []
+    files: list[str] = []
 
     def visit(name: str, entry: os.DirEntry[str]) -> bool:
         is_file = not files and entry.is_file(follow_symlinks=False)
