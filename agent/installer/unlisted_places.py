@@ -21,6 +21,7 @@ from agent.data.profile import (
 )
 from agent.data.search import DataSearch, describe_lists
 from agent.data.unlisted import UnlistedData, explain_unlisted_data
+from agent.disk.directories_conf import read_directories_conf
 from agent.installer.description import NodeService
 from agent.installer.state_files import load_state_file, save_state_file
 from agent.util.files import read_optional_text, write_atomic
@@ -45,7 +46,7 @@ def list_given_directories(root: Path) -> set[str]:
         return path.count("/") < MAX_SNAPSHOT_DEPTH
 
     # A snapshot without a deadline is complete, so no old directory can look new.
-    LocalDisk(root, ()).walk(visit)
+    LocalDisk(root, map(str, read_directories_conf(root).stale_local_copies)).walk(visit)
     return found
 
 
