@@ -142,7 +142,7 @@ class UnlistedDataFeature(Feature):
     def start_run(self) -> None:
         """Load the last results."""
         self.record = StateFile(self.paths.data_record, DataRecord())
-        self.report = StateFile(self.paths.data_report, DataReport())
+        self.report = StateFile(self.paths.runtime_dir / "UnlistedDataFeature.json", DataReport())
         self.searcher: BackgroundWorker[None] = self.create_worker()
         self.installation = identify_installation(self.paths)
         self.reviewed_roles: set[bool] = set()  # A pass has one review for each role, at most.

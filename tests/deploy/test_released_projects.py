@@ -17,7 +17,7 @@ from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "e1c57d9b6b96401933448d4dfef33217ecf679024887a3880f852edf0e5bb76c",
+    INSTALLER_ENTRY_MODULE: "70f3495749a0344b895dddaef88e80d8414d30eb6e84ccd74920ec7bd044e447",
     CHECK_ENTRY_MODULE: "4ff1e7efd3b17333097e74fe3fb6c257b5e8a29515cc1efd59bd77ca0fc1205b",
 }
 """The hashes of the bundled programs, recorded here so that their test needs no Git history."""
