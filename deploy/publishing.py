@@ -30,6 +30,7 @@ from deploy.release.service_stop import describe_threats_to_stop, get_service_st
 from deploy.release.site_directories import validate_files_not_deleted
 from deploy.release.version_changes import ApplicationChanges, LocalVersion, compare_applications
 from deploy.state_dir import StateDir
+from deploy.status.judging.directory_changes import review_directories
 from deploy.status.judging.running_cluster import RunningCluster
 from deploy.status.judging.stranded_data import (
     DataSearch,
@@ -114,6 +115,7 @@ def review_change(change: ReleaseChange, now: float) -> ReleaseReview:
         validate_no_data_is_stranded(cluster, release, service, change.search_data)
     key_file = StateDir(folder or Path()).key_file
     validate_files_not_deleted(site, folder, release, change.code, change.files)
+    warnings += review_directories(cluster, release, change.version)
     if previous and previous.application and not release.application:
         warnings.append(REMOVED_SERVICE_NOTICE)
     in_effect = drop_expired_directives(previous, now) if previous else None

@@ -91,7 +91,7 @@ In your setup script, or on a passive node:
 On the active node. These commands stop the service, and start it again:
   add DIRECTORY...         Run `copy` for each DIRECTORY that exists, and `allow-fill` otherwise.
   copy DIRECTORY           Copy the local DIRECTORY to the shared disk, and mount the copy.
-  adopt DIRECTORY SOURCE   Mount SOURCE, an existing directory in /srv/active, at DIRECTORY.
+  adopt DIRECTORY SOURCE   Mount SOURCE, a shared directory or one in /srv/active, at DIRECTORY.
   copy-back DIRECTORY      Take DIRECTORY off the shared disk, and keep its data on this node.
 On the active node, while the service keeps running:
   enable                   Start using a shared disk that was attached to a running cluster.
@@ -112,6 +112,7 @@ DISK_WARNINGS_PATH = DISK_RUNTIME_DIR / "disk_warnings"  # This has the same fin
 FINDINGS_LOCK_SECONDS = 120
 DISK_TAKEN_FLAG_PATH = DISK_RUNTIME_DIR / DISK_TAKEN_FLAG_NAME
 TAKEOVER_CHECK_SECONDS = 2
+REVOCATION_SECONDS = 3
 LEASE_PATH = DISK_RUNTIME_DIR / "lease"
 SERVICE_MAY_RUN_FLAG_PATH = DISK_RUNTIME_DIR / "starts"
 LEASE_UNTIL_PATH = DISK_RUNTIME_DIR / "lease_until"
@@ -263,6 +264,12 @@ def release_disk() -> None:
     DELAY_HANDOVER_FLAG_PATH.unlink(missing_ok=True)
     request_early_check()
     unmount_disk()
+
+
+def revoke_initial_copies_before_release() -> None:
+    """Undo `allow-fill` for the files that the service has written since the last regular check."""
+    with contextlib.suppress(OSError):  # The disk may hang.
+        call_in_child_process(revoke_unsafe_initial_copies, REVOCATION_SECONDS)
 
 
 def acquire_disk(term: int) -> None:
@@ -442,6 +449,7 @@ def run_disk_subcommand(arguments: list[str]) -> None:
         case ["leave"]:  # The node is being demoted.
             refuse_while_serving()
             record_takeover()
+            revoke_initial_copies_before_release()
             release_disk()
         case ["refresh"]:  # The agent runs this once a minute.
             check_disk_and_save_findings(prepare=run_periodic_tasks)

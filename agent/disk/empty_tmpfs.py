@@ -69,16 +69,17 @@ def set_hidden_directories(directories: frozenset[Path]) -> None:
     data, so it is left alone. Package scripts must still see real files, so a wrapper around dpkg
     that bypasses the tmpfs is installed for as long as any directory is hidden.
     """
-    for path in sorted(directories):
-        if path.is_dir() and not shows_empty_tmpfs(path) and not shows_shared_copy(path):
-            mount_empty_tmpfs(path)
     hidden = {mount.mount_point for mount in read_mounts() if mount.source == EMPTY_TMPFS_SOURCE}
     for path in hidden - directories:
         # Mount propagation can duplicate a tmpfs at a path that is never shared, such as one inside
         # the shared disk. Skip a duplicate, because it goes away together with the original.
         is_shareable = find_path_problem(path) is None and not path.is_relative_to(LAB_DISK_DIR)
-        if is_shareable:
+        # No path leads to a tmpfs below a hidden parent.
+        if is_shareable and hidden.isdisjoint(path.parents):
             unmount_empty_tmpfs(path)
+    for path in sorted(directories):
+        if path.is_dir() and not shows_empty_tmpfs(path) and not shows_shared_copy(path):
+            mount_empty_tmpfs(path)
     if not directories:
         remove_dpkg_wrapper()
         return

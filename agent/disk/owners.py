@@ -13,10 +13,16 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from agent.disk.content import read_listed_directories
 from agent.disk.device import read_disk_file
 from agent.disk.findings import DiskFinding, PromotionFailure
 from agent.disk.layout import get_shared_copy_path
-from agent.disk.life_cycle import read_data_directories, select_shared_paths
+from agent.disk.life_cycle import (
+    MarkerFile,
+    get_marker_path,
+    read_data_directories,
+    select_shared_paths,
+)
 from agent.disk.path_rules import MOUNT_POINT
 
 MAX_SCANNED_FILES = 1000  # This many files are looked at in each shared directory.
@@ -82,7 +88,11 @@ def find_owner_ids() -> set[tuple[OwnerKind, int]]:
     files in each directory that the cluster keeps on the disk.
     """
     owner_ids = {(USERS, path.lstat().st_uid) for path in Path(MOUNT_POINT).iterdir()}
+    listed = read_listed_directories()
     for directory in select_shared_paths(read_data_directories()):
+        is_of_version = get_marker_path(directory, MarkerFile.ADDED_BY_VERSION).exists()
+        if is_of_version and directory not in listed:
+            continue  # Only the nodes that have installed that version have its accounts.
         files = walk_breadth_first(get_shared_copy_path(directory))
         for status in itertools.islice(files, MAX_SCANNED_FILES):
             owner_ids |= {(USERS, status.st_uid), (GROUPS, status.st_gid)}

@@ -10,6 +10,7 @@ import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from agent.disk.content import contains_files
 from agent.disk.device import is_active_with_disk, list_disk_directory
 from agent.disk.directories import (
     copy_to_shared_disk,
@@ -54,7 +55,9 @@ from agent.disk.mounts import (
     shows_shared_copy,
     try_unmount,
 )
+from agent.disk.new_directories import is_left_to_rollout
 from agent.disk.path_rules import MOUNT_POINT
+from agent.disk.second_path import detach_data_from_path
 from agent.disk.service_pause import is_service_paused_for, pause_service
 from agent.disk.service_units import DISK_UNIT_LINK
 from agent.disk.unmount import retry_while_busy
@@ -84,6 +87,18 @@ def has_been_shared(path: Path) -> bool:
     return directory.is_shared_or_moving or directory.state == DirectoryState.COPIED_BACK
 
 
+def require_no_shared_child(directory: Path, shared: Iterable[Path]) -> None:
+    """Raise `RefusalError`, with the steps that keep the data, if a subdirectory is shared."""
+    run = f"active-passive shell active -- {DISK_COMMAND}"
+    for child in shared:
+        if directory in child.parents:
+            raise RefusalError(
+                "paths_overlap",
+                f"{directory} contains a shared directory. Run `{run} copy-back {child}`, and then"
+                f" `{run} add {directory}`",
+            )
+
+
 def require_shareable(directory: Path) -> None:
     """Raise `RefusalError` unless the cluster has a shared disk that can hold the directory."""
     if not DISK_UNIT_LINK.is_symlink():
@@ -93,10 +108,12 @@ def require_shareable(directory: Path) -> None:
             " docs/disk.md",
         )
     # The directory must not overlap with one that is configured here or is already on the disk.
-    other_directories = set(read_directories_conf().directories)
-    if is_active_with_disk():
-        other_directories.update(select_shared_paths(read_data_directories()))
-    validate_directory(directory, other_directories)
+    others = read_directories_conf().directories
+    if is_active_with_disk() or any(directory in other.parents for other in others):
+        directories = read_data_directories()
+        require_no_shared_child(directory, select_shared_paths(directories))
+        others = frozenset(other.path for other in directories if other.is_required)
+    validate_directory(directory, others)
     # A shared directory is empty on passive nodes, so sharing /home would hide their SSH keys. A
     # cluster that already has its data in such a directory must keep working, though.
     login_path = find_hidden_login_path(directory)
@@ -201,15 +218,30 @@ def require_adoptable(directory: Path, source: Path) -> None:
         )
 
 
+def require_no_local_data(directory: Path, source: Path) -> None:
+    """Raise `RefusalError` if mounting a shared directory at a second path would hide files."""
+    if not os.path.lexists(get_shared_copy_path(directory)) and has_local_files(directory):
+        raise RefusalError(
+            "local_copy_has_data",
+            f"{directory} has files of its own, which those of {source} would hide. To keep both,"
+            f" run `{DISK_COMMAND} add {directory}` instead. Otherwise move those files away",
+        )
+
+
 def adopt_directory(directory: Path, source: Path) -> None:
     """Make each active node bind-mount `source`, which is on the shared disk, at `directory`.
 
     This is the command `disk.py adopt`. It moves no data, but creates a symlink to `source` at the
-    place where nodes look for the directory's copy on the shared disk.
+    place where nodes look for the directory's copy on the shared disk. If `source` is a shared
+    directory, both paths show the same files afterwards.
     """
     source = source.resolve()
     with validate_and_lock(directory):
-        require_adoptable(directory, source)
+        if source in select_shared_paths(read_data_directories()):
+            require_no_local_data(directory, source)
+            source = detach_data_from_path(source)
+        else:
+            require_adoptable(directory, source)
         link = get_shared_copy_path(directory)
         if link.resolve() == source and was_interrupted_after_copy(directory):
             finish_interrupted_move(directory)  # An earlier run has created the link.
@@ -256,7 +288,8 @@ def move_data_off_shared_disk(directory: Path) -> None:
         require_active_with_disk()  # The node may have been demoted during the copy.
         # Once the shared copy is gone, this marker file keeps other nodes from using stale data.
         mark_as_moving_on_this_node(directory)
-        if shared_copy.is_symlink():  # It points to the operator's own directory, which stays.
+        if shared_copy.is_symlink():  # Another path may have adopted the same data.
+            print(f"The copy on the shared disk stays in {shared_copy.resolve()}.")
             shared_copy.unlink()
         else:
             old_dir = tempfile.mkdtemp(prefix=f"{shared_copy.name}.old-", dir=MOUNT_POINT)
@@ -309,11 +342,14 @@ def copy_directory_back(directory: Path) -> None:
                 switch_to_local_copy(directory)
                 # The marker files on the shared disk tell the other nodes the directory's state.
                 get_marker_path(directory, MarkerFile.COPIED_BACK).touch()
-                remove_marker_files(directory, MarkerFile.SHARED, MarkerFile.MOVING)
+                remove_marker_files(
+                    directory, MarkerFile.SHARED, MarkerFile.MOVING, MarkerFile.ADDED_BY_VERSION
+                )
     print(
-        f"{directory} is now on this node's own disk. Remove it from `directories`, or from your"
-        " setup script. The other nodes have stale copies, and do not take over until you run"
-        f" `{DISK_COMMAND} unbind {directory}` on them."
+        f"{directory} is now on this node's own disk. The other nodes have stale copies, and do not"
+        " take over until you share it or its parent again. To keep it off the disk, remove it"
+        f" from `directories` or your setup script, and run `{DISK_COMMAND} unbind {directory}` on"
+        " them."
     )
 
 
@@ -322,6 +358,8 @@ def bind_directory(directory: Path) -> None:
 
     This is the command `disk.py bind`. It only edits the configuration, and copies no data.
     """
+    if not read_directories_conf().stale_local_copies.isdisjoint(directory.parents):
+        return  # A version from before the parent was shared finds its data through that mount.
     require_shareable(directory)
     require_local_directory(directory)
     if is_active_with_disk() and not shows_shared_copy(directory):
@@ -361,13 +399,16 @@ def unbind_directory(path: Path) -> None:
         if not path.is_absolute() or not path.is_dir():
             raise RefusalError("no_such_directory", message)
         print(f"{message}.")
-    switch_to_local_copy(path)
+    if directory.is_local_copy_stale:
+        switch_to_local_copy(path)
+    else:  # During an installation, the other local copies must stay visible.
+        update_directories_conf(remove=[path])
 
 
 def has_local_files(directory: Path) -> bool:
-    """Return whether the local copy of a directory exists and is not empty."""
+    """Return whether the local copy of a directory has data."""
     with enter_namespace_with_local_copy(directory):
-        return directory.is_dir() and any(directory.iterdir())
+        return contains_files(directory)
 
 
 def allow_initial_copy(directory: Path) -> None:
@@ -402,9 +443,12 @@ def add_directories(directories: Iterable[Path]) -> None:
     copied later, by the first active node that has it.
     """
     for directory in directories:
+        is_unshared = not read_data_directory(directory).is_shared_or_moving
         # If the service is still paused, an earlier copy was interrupted and must be finished.
         if shows_shared_copy(directory) and not is_service_paused_for(directory):
             print(f"{directory} is already on the shared disk.")
+        elif is_unshared and is_left_to_rollout(directory):
+            print(f"No node has files in {directory}, so the rollout shares it by itself.")
         elif os.path.lexists(directory):
             copy_directory(directory)
         else:

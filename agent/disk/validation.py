@@ -3,7 +3,7 @@
 A promotion and the regular check of a passive node both use `find_mount_obstacles`.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
 from agent.disk.device import is_active_with_disk, is_disk_directory, list_disk_directory
@@ -24,6 +24,7 @@ from agent.disk.life_cycle import (
     select_shared_paths,
 )
 from agent.disk.mounts import shows_empty_tmpfs, shows_shared_copy
+from agent.disk.new_directories import describe_new_directory, is_surveyed
 from agent.disk.owners import find_owner_mismatches, read_file_owners
 from agent.disk.path_rules import MOUNT_POINT
 from agent.disk.processes import describe_processes, find_users_of_hidden_files
@@ -56,6 +57,21 @@ def may_copy_at_promotion(directory: DataDirectory) -> bool:
     if directory.state == DirectoryState.MOVING_ON_OTHER_NODE or not directory.path.is_dir():
         return False
     return directory.state == DirectoryState.INITIAL_COPY_ALLOWED or is_service_new()
+
+
+def list_new_directories(directories: Iterable[DataDirectory]) -> list[Path]:
+    """Return the directories that this node may share only if no other node has files in them."""
+    unshared = [
+        directory
+        for directory in directories
+        if directory.is_configured_here and directory.path.is_dir()
+        if not directory.is_shared_or_moving and not directory.is_local_copy_stale
+    ]
+    return [
+        directory.path
+        for directory in unshared
+        if is_surveyed(directory.path) and not may_copy_at_promotion(directory)
+    ]
 
 
 def describe_unfinished_move(directory: DataDirectory) -> DiskFinding:
@@ -127,11 +143,13 @@ def describe_broken_shared_copy(directory: Path) -> DiskFinding | None:
     )
 
 
-def find_mount_obstacles(directories: Collection[DataDirectory]) -> Iterator[DiskFinding]:
+def find_mount_obstacles(
+    directories: Collection[DataDirectory], new: Collection[Path]
+) -> Iterator[DiskFinding]:
     """Yield the reasons why this node could not mount the service's directories at a promotion.
 
     Each required directory needs a valid path, and either an intact copy on the shared disk or
-    local data that this node may safely copy there.
+    local data that this node may safely copy there. `new` is from `list_new_directories`.
     """
     required = [directory for directory in directories if directory.is_required]
     for directory in required:
@@ -144,6 +162,9 @@ def find_mount_obstacles(directories: Collection[DataDirectory]) -> Iterator[Dis
         if directory.state == DirectoryState.SHARED:
             if broken_copy := describe_broken_shared_copy(directory.path):
                 yield broken_copy
+        elif directory.path in new:
+            if obstacle := describe_new_directory(directory.path):
+                yield obstacle
         elif not may_copy_at_promotion(directory):
             stale_copy = describe_stale_local_copy(directory)
             yield stale_copy or describe_missing_shared_copy(directory.path, required)
@@ -235,7 +256,8 @@ def describe_stray_file(name: str) -> DiskFinding:
 def list_disk_findings() -> list[DiskFinding]:
     """Run all checks of the shared disk on this node, and return the problems that they find."""
     directories = read_data_directories()
-    findings = [*find_mount_obstacles(directories), *find_owner_mismatches(read_file_owners())]
+    findings = list(find_mount_obstacles(directories, list_new_directories(directories)))
+    findings += find_owner_mismatches(read_file_owners())
     if is_active_with_disk():
         for directory in directories:
             if directory.state == DirectoryState.MOVING_ON_THIS_NODE:

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
+from agent.disk.directories_conf import read_directories_conf
 from agent.features.periodic_check import PeriodicCheck
 from agent.installer.installed_paths import find_installed_entry
 from agent.packages.inventory import (
@@ -68,8 +69,12 @@ def list_edited_files(paths: Paths, installed_at: float) -> list[str]:
         text = read_optional_text(paths.config_dir / "installer/files.json")
         records = dict(json.loads(text or "{}"))
     root = str(paths.root).rstrip("/")
+    # A version that has failed may have shared a directory in which this one has placeholders.
+    shared = tuple(f"{path}/" for path in read_directories_conf(paths.root).stale_local_copies)
     touched = {}
     for recorded_path in records:
+        if recorded_path.startswith(shared):
+            continue
         try:
             status = os.lstat(root + recorded_path)
         except OSError:

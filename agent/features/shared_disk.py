@@ -39,6 +39,13 @@ def lower_first_letter(text: str) -> str:
     return text[:1].lower() + text[1:]
 
 
+def start_disk_program(subcommand: str) -> None:
+    """Run a subcommand of `disk.py` outside the agent's sandbox, without waiting for it."""
+    unit = f"disk-task@{subcommand}.service"
+    with contextlib.suppress(OSError):  # systemd may be busy, and the next run tries again.
+        run_systemd_command("systemctl", "start", "--no-block", unit)
+
+
 class SharedDiskFeature(Feature):
     """Has `disk.py` check the shared disk, and publishes its findings as warnings."""
 
@@ -86,6 +93,7 @@ class SharedDiskFeature(Feature):
             finding.code,
             lower_first_letter(finding.message),
             lower_first_letter(finding.remedy),
+            should_notify=finding.code != "disk_directory_pending",
             blocks_takeover=finding.failure == PromotionFailure.CERTAIN and is_current,
         )
 
@@ -118,10 +126,10 @@ class SharedDiskFeature(Feature):
         if self.node.has_outdated_files:  # An outdated disk.py may lack these commands.
             return True
         if self.has_disk and self.is_check_due():
-            SYSTEMD_QUEUE.submit("disk_task", lambda: self.start_disk_program("refresh"))
+            SYSTEMD_QUEUE.submit("disk_task", lambda: start_disk_program("refresh"))
         elif not self.has_disk and self.active_peer_has_disk:
             SYSTEMD_QUEUE.submit(
-                "disk_task", lambda: self.start_disk_program("link-unit"), blocks_promotion=True
+                "disk_task", lambda: start_disk_program("link-unit"), blocks_promotion=True
             )
         return True
 
@@ -132,12 +140,6 @@ class SharedDiskFeature(Feature):
         except OSError:
             return True
         return age_seconds >= DISK_REFRESH_SECONDS or bool(read_disk_findings(self.findings_path))
-
-    def start_disk_program(self, subcommand: str) -> None:
-        """Run a subcommand of `disk.py` outside the agent's sandbox, without waiting for it."""
-        unit = f"disk-task@{subcommand}.service"
-        with contextlib.suppress(OSError):  # systemd may be busy, and the next run tries again.
-            run_systemd_command("systemctl", "start", "--no-block", unit)
 
     def find_problems(self) -> list[NodeWarning]:
         """Have `disk.py` check the shared disk now, and return why this node can't use the disk."""

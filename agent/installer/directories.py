@@ -144,6 +144,18 @@ def share_directory(directory: str) -> None:
         raise refusal from None
 
 
+def release_unshared_directories(keep: Collection[str]) -> None:
+    """Stop expecting the directories that have never reached the shared disk, except some.
+
+    A version that was withdrawn or has failed may have left them, and the node could not take over.
+    """
+    conf = read_directories_conf()
+    for directory in sorted(conf.directories - conf.stale_local_copies - {*map(Path, keep)}):
+        # disk.py refuses this if the data has just arrived on the disk.
+        with contextlib.suppress(ProgramError):
+            run_program(*DISK_PROGRAM, "unbind", str(directory))
+
+
 def share_directories(directories: Collection[str]) -> None:
     """Make this node mount the directories from the shared disk, or undo the additions on an error.
 

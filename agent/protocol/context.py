@@ -5,6 +5,7 @@ from typing import NamedTuple
 from agent.config.release import Release
 from agent.config.service_stop import ServiceStop, read_service_stop
 from agent.config.timing import CANARY_START_TIMEOUT_SECONDS, Timing
+from agent.protocol.directory_report import DirectoryReport
 from agent.protocol.local_status import (
     AlertStatus,
     ApplicationStatus,
@@ -36,6 +37,7 @@ class ClusterContext(NamedTuple):
     service: LocalService = LocalService()
     problems: NodeProblems = NodeProblems()
     alerts: AlertStatus = AlertStatus()
+    directories: DirectoryReport | None = None  # No election rule reads this.
     is_leaving: bool = False  # The agent is shutting down, and hands over the role first.
 
     @property

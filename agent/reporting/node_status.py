@@ -9,6 +9,7 @@ from agent.application.failed_setup import FailedSetup
 from agent.config.service_stop import ServiceStop
 from agent.config.settings import AgentSettings
 from agent.data.unlisted import UnlistedData
+from agent.disk.shared_directory import SharedDirectory
 from agent.packages.version_hashes import VersionHashes
 from agent.util.json_codec import (
     OMIT_IF_DEFAULT,
@@ -28,6 +29,7 @@ OCCASIONAL_STATUS_KEYS = (
     "killed_stop",
     "passed_over",
     "setup_unlisted",
+    "shared_directories",
     "stop",
     "unlisted_data",
     "updates",
@@ -163,6 +165,10 @@ class NodeStatus:
     check_failure: Annotated[str | None, "check_failure", OMIT_IF_DEFAULT] = None
     # The usage of the shared disk, if this node has mounted it.
     disk_used_percent: Annotated[float | None, "disk_used_percent"] = None
+    # The directories that the node knows to be on the shared disk, by path.
+    shared_directories: Annotated[
+        Mapping[str, SharedDirectory] | None, "shared_directories", OMIT_IF_DEFAULT
+    ] = None
     # What the service has left on this node's own disk, outside the installed version's two lists.
     unlisted_data: Annotated[UnlistedData | None, "unlisted_data", OMIT_IF_DEFAULT] = None
 

@@ -28,6 +28,7 @@ from deploy.release.application_files import (
     get_application_file_path,
     parse_checksums,
 )
+from deploy.release.directory_steps import is_below
 from deploy.release.parts import merge_digests_of_parts
 from deploy.release.publish import ReleaseSite
 from deploy.release.signing import ENCRYPTION_OVERHEAD_BYTES, run_openssl_enc
@@ -99,6 +100,17 @@ class Version:
             return None
         with zipfile.ZipFile(io.BytesIO(content)) as archive:
             return {item.filename: (item.CRC, item.external_attr) for item in archive.infolist()}
+
+    def list_files_below(self, directory: str) -> list[str]:
+        """Return the paths on the node of this version's files and links inside a directory."""
+        paths = list(self.table.get("files", ()))
+        for target, name in self.archives.items():
+            if PurePosixPath(directory).is_relative_to(target) or is_below(target, directory):
+                parts = self.table.get("parts", {}).get(name, [name])
+                content = b"".join(self.read(part) or b"" for part in parts)
+                with zipfile.ZipFile(io.BytesIO(content)) as archive:
+                    paths += [f"{target}/{entry}" for entry in archive.namelist()]
+        return [path for path in paths if is_below(path, directory)]
 
 
 def compare_applications(

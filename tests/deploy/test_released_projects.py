@@ -17,7 +17,7 @@ from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "70f3495749a0344b895dddaef88e80d8414d30eb6e84ccd74920ec7bd044e447",
+    INSTALLER_ENTRY_MODULE: "09a1e9e89eb62442b3bb1e868b7258266d680f515ad82145c371ec4c9af4bab8",
     CHECK_ENTRY_MODULE: "4ff1e7efd3b17333097e74fe3fb6c257b5e8a29515cc1efd59bd77ca0fc1205b",
 }
 """The hashes of the bundled programs, recorded here so that their test needs no Git history."""

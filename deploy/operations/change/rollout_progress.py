@@ -25,6 +25,7 @@ from deploy.status.explaining.lab_memory import (
 from deploy.status.explaining.trial import describe_trial
 from deploy.status.explaining.unlisted_places import explain_refused_version
 from deploy.status.judging.cluster_view import ClusterView, Verdict, find_lagging_nodes
+from deploy.status.judging.shared_data import describe_directories_of_failed_version
 from deploy.status.judging.version_state import (
     VersionState,
     has_version_failed,
@@ -280,7 +281,8 @@ def explain_failed_version(view: ClusterView, release: Release) -> str | None:
         return "\n".join([headline, *lines, "Then repeat this command."])
     for node in view.nodes:
         if has_version_failed(node, release.application):
-            return describe_stopped_rollout(view, node)
+            left = describe_directories_of_failed_version(view.nodes)
+            return "\n".join([describe_stopped_rollout(view, node), *left])
     return None
 
 

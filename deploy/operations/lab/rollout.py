@@ -14,6 +14,7 @@ from deploy.status.explaining.lab_memory import (
 )
 from deploy.status.explaining.unlisted_places import explain_refused_version
 from deploy.status.judging.cluster_view import ClusterView, Verdict
+from deploy.status.judging.shared_data import describe_directories_of_failed_version
 from deploy.status.judging.version_state import (
     VersionState,
     is_version_refused,
@@ -201,6 +202,7 @@ def describe_rollout_failure(view: ClusterView, version: str | None) -> Iterator
     yield f"The rollout of version {version} failed."
     for message, names in nodes_by_message.items():
         yield f"Reported by {format_name_list(names)}: {message}."
+    yield from describe_directories_of_failed_version(view.nodes)
     yield f"To see the logs, run: {get_program_command()} logs {failed_node}"
     if is_lab_nearly_full():
         yield describe_memory_shortage()

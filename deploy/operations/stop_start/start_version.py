@@ -174,10 +174,12 @@ def wait_for_installation(survey: NodeSurvey, name: str) -> StartFailure | None:
             if has_version_failed(holder, survey.release.application):
                 return StartFailure(describe_failed_version(holder), setup_errors)
             if holder.awaited_canary == name:
-                if blockers := [warning for warning in canary.warnings if warning.blocks_takeover]:
+                blockers = [warning for warning in canary.warnings if warning.blocks_takeover]
+                if not blockers:
+                    return None
+                if blockers[0].code != "disk_directory_pending":
                     message = f"{name} cannot take the data: {blockers[0]}."
                     return StartFailure(message, setup_errors)
-                return None
             survey.watch.progress.report(name, canary.rollout_message or "")
         elif time.monotonic() - last_seen_at > ABSENCE_SECONDS:
             message = f"{' or '.join(names)} has not applied the release."

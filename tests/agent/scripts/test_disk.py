@@ -605,7 +605,7 @@ def test_passive_node_lists_directories_on_shared_disk_without_mounting_it(image
     shared_paths = life_cycle.select_shared_paths(directories)
     assert shared_paths == [Path("/var", name) for name in ("adopted", "broken", "my-app")]
     assert life_cycle.list_stray_files() == ["var-my%2dapp.bak"]
-    broken, unfinished = validation.find_mount_obstacles(directories)
+    broken, unfinished = validation.find_mount_obstacles(directories, new=())
     assert_names(broken.message, "/var/broken")
     assert_names(unfinished.message, "/var/next", "node7")
     assert device.list_disk_directory("") == {"lost+found", "cluster-directories", "adopted"}
