@@ -31,6 +31,8 @@ from deploy.release.site_directories import validate_files_not_deleted
 from deploy.release.version_changes import ApplicationChanges, LocalVersion, compare_applications
 from deploy.state_dir import StateDir
 from deploy.status.judging.directory_changes import review_directories
+from deploy.status.judging.outdated_secrets import review_outdated_secrets
+from deploy.status.judging.refused_release import validate_release_not_refused
 from deploy.status.judging.running_cluster import RunningCluster
 from deploy.status.judging.stranded_data import (
     DataSearch,
@@ -51,6 +53,7 @@ class ReleaseChange(NamedTuple):
     files: Mapping[str, bytes] = {}  # The other files to upload, by site path.
     # A line that the nodes have in `allowed_signers`, although `previous` lacks it.
     installed_signer: str = ""
+    will_confirm: bool = False  # Whether the operator is asked before a secret changes.
     version: LocalVersion = LocalVersion()  # What `files` were made from.
     may_downgrade: bool = False  # Whether the agent may be older than that of `previous`.
     search_data: DataSearch = fail_to_search  # Only the upgrade of an old `[service]` needs this.
@@ -68,6 +71,7 @@ class ReleaseReview(NamedTuple):
     replaces_agent: bool
     application: ApplicationChanges
     threats_to_stop: list[str]
+    outdated_secrets: list[str]
     warnings: list[str]
 
 
@@ -108,6 +112,7 @@ def review_change(change: ReleaseChange, now: float) -> ReleaseReview:
     site, release, folder = change.site, change.release, change.folder
     previous = change.previous.release if change.previous else None
     cluster = RunningCluster(site, previous, folder)
+    validate_release_not_refused(cluster, change.previous)
     warnings = []
     if change.has_agent:
         warnings = review_agent(cluster, may_downgrade=change.may_downgrade)
@@ -124,6 +129,9 @@ def review_change(change: ReleaseChange, now: float) -> ReleaseReview:
         replaces_agent=bool(previous and previous.files != release.files),
         application=compare_applications(previous, release, key_file, site, change.version),
         threats_to_stop=list(describe_threats_to_stop(in_effect, release)),
+        outdated_secrets=review_outdated_secrets(
+            cluster, change.version.secret_paths, will_confirm=change.will_confirm
+        ),
         warnings=[*warnings, *describe_lost_standbys(previous, release)],
     )
 

@@ -69,6 +69,7 @@ from deploy.release.publish import (
 )
 from deploy.release.signing import compute_key_fingerprint, is_same_key
 from deploy.release.version_changes import LocalVersion, compare_applications
+from deploy.status.judging.outdated_secrets import review_outdated_secrets
 
 CONCURRENT_CHANGE_MESSAGE = (
     "Another `azure up` changed the resource group at the same time. Run `$ azure up` again."
@@ -585,6 +586,8 @@ def publish_cluster_release(cluster: AzureCluster) -> None:
         draft = cluster.build_next_release()
         if draft and cluster.site_error:
             validate_timing_is_kept(cluster, draft.release)
+            running = cluster.open_running_cluster()
+            review_outdated_secrets(running, cluster.settings.secrets, will_confirm=False)
         # A draft is expected here, because earlier steps have assigned all addresses.
         if draft:
             files = draft.encrypt_files(cluster.state_dir.key_file)

@@ -19,6 +19,7 @@ from deploy.operations.keys.recover import (
     RunningCluster,
     inspect_running_cluster,
     install_signing_key,
+    replace_refused_release,
     require_programs_for_site,
     restore_site_dir,
     validate_state_dir_is_free,
@@ -68,7 +69,8 @@ def recover_command(
 
     `recover` reads the cluster key and the current release from the nodes over SSH, in the same
     way as `shell`. It looks up the remaining addresses in Azure. The cluster's ID, its drained
-    nodes and its settings do not change.
+    nodes and its settings do not change. If the nodes have refused the release on the web site,
+    `recover` publishes their own release again in its place.
     """
     if install_key:
         require_program("ssh-keygen")
@@ -89,12 +91,15 @@ def recover_command(
             state.write_region(region)
         if not endpoints.get("storage"):
             require_programs_for_site(state, cluster.release)
-        write_state_dir(state, cluster, endpoints)
+        refusal = write_state_dir(state, cluster, endpoints)
+        cluster_session = ClusterSession(key, as_json=False, state_dir=state.path)
+        if refusal and not install_key:
+            replace_refused_release(cluster_session, cluster, refusal)
         if not endpoints.get("storage"):
             restore_site_dir(session, state, cluster)
     session.echo(f"Recovered release {cluster.release.generation} and its key into {state.path}.")
     if install_key:
-        install_signing_key(ClusterSession(key, as_json=False, state_dir=state.path), cluster)
+        install_signing_key(cluster_session, cluster, refusal)
         return
     try:
         validate_may_sign(cluster.release, resolve_signing_key(key, state.path))

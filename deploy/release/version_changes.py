@@ -44,6 +44,7 @@ class LocalVersion(NamedTuple):
 
     setup: Mapping[str, bytes] = {}
     service: Service | None = None
+    secret_paths: tuple[str, ...] = ()  # These files are checked for outdated values.
 
 
 class ApplicationChanges(NamedTuple):

@@ -82,3 +82,15 @@ def test_new_cluster_needs_its_secret_files(operator):
     (operator.folder / "tls.key").unlink()
     assert_names(operator.run("up", "--yes").expect_error(), "tls.key", "`secrets`")
     assert not list_mutations(operator.azure)
+
+
+def test_azure_up_restores_an_old_secret_only_after_a_confirmation(operator):
+    for password in (b"first", b"second"):
+        write_application(operator, SMALL_SETUP, {"db-password": password})
+        operator.run("up", "--yes").expect_success()
+    write_application(operator, SMALL_SETUP, {"db-password": b"first"})
+    mutation_count = len(list_mutations(operator.azure))
+    assert_names(operator.run("up", "--yes").expect_error(), "db-password", "release 1")
+    assert len(list_mutations(operator.azure)) == mutation_count
+    assert_names(operator.run("up", typed="y\n").expect_success(), "db-password", "release 1")
+    assert decrypt_published_secrets(operator) == format_secrets({"db-password": b"first"})

@@ -24,7 +24,7 @@ from agent.application.installation import schedule_removal_of_old_files
 from agent.config.keys import read_keys
 from agent.config.release import load_current_release
 from agent.protocol.marker import compute_key_id
-from agent.update.release_client import sync_release
+from agent.update.release_client import read_last_release_check, sync_release
 from agent.util.paths import Paths
 from deploy.release.application_files import decrypt_checksums, decrypt_secrets
 from deploy.release.edit import build_agent
@@ -248,6 +248,7 @@ class StandInNode:
 
     def serve_status(self, request):
         generation = self.release.generation
+        last_check = read_last_release_check(self.paths)
         page = make_status_page(
             self.name,
             "active" if self.is_active() else "passive",
@@ -260,7 +261,9 @@ class StandInNode:
                 "waits_for": [],
                 "runs": self.release.build,
                 "proven": True,
+                "refused": last_check.refused,
             },
+            codes=dict(last_check.codes),
         )
         return page(request)
 

@@ -1,14 +1,21 @@
 """Rebuild a cluster's state directory from its running nodes, and install a new signing key."""
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from agent.config.release import MAX_RELEASE_BYTES, Release, parse_cluster_id
+from agent.config.release import (
+    MAX_RELEASE_BYTES,
+    Release,
+    parse_cluster_id,
+    parse_unverified_generation,
+)
 from agent.config.settings import AgentSettings, build_agent_settings, parse_conf_text
 from deploy import CommandError
 from deploy.node_programs import node_program
+from deploy.operations.azure.lazy_import import import_azure_operations
 from deploy.operations.change.apply_release import (
     ChangeRequest,
     ClusterSession,
@@ -19,7 +26,7 @@ from deploy.operations.change.apply_release import (
 )
 from deploy.operations.change.download import download
 from deploy.operations.change.release_site import open_release_site
-from deploy.operations.change.signing_key import read_key_setting
+from deploy.operations.change.signing_key import read_key_setting, resolve_signing_key
 from deploy.operations.nodes.access import NodeAccess, call_nodes, validate_majority
 from deploy.publishing import ReleaseChange
 from deploy.release.application_files import (
@@ -33,13 +40,17 @@ from deploy.release.edit import (
     deserialize_release,
     drop_expired_directives,
     format_key_label,
+    is_allowed_signer,
     is_same_cluster,
 )
+from deploy.release.mirrored_site import MirroredSite
 from deploy.release.parts import describe_site_paths
 from deploy.release.publish import (
     CACHED_RELEASE_FILE,
     CURRENT_RELEASE_PATH,
     DirectorySite,
+    ReleaseSite,
+    SignedRelease,
     get_agent_path,
     get_release_path,
     get_signature_path,
@@ -56,6 +67,8 @@ from deploy.release.signing import (
 )
 from deploy.release.site_directories import find_copies
 from deploy.state_dir import StateDir
+from deploy.status.judging.refused_release import Refusal, find_refusal
+from deploy.status.judging.running_cluster import fetch_known_nodes
 from deploy.util.files import write_atomically
 from deploy.util.programs import require_program
 
@@ -158,14 +171,70 @@ def require_programs_for_site(state: StateDir, release: Release) -> None:
         require_program("openssl")  # The list of the service's files is encrypted.
 
 
-def write_state_dir(state: StateDir, cluster: RunningCluster, endpoints: Mapping[str, str]) -> None:
-    """Save the cluster's key, release and addresses. A newer local release and its key are kept."""
+def write_state_dir(
+    state: StateDir, cluster: RunningCluster, endpoints: Mapping[str, str]
+) -> Refusal | None:
+    """Save the cluster's key, release and addresses, and return any refusal that the nodes report.
+
+    A newer local release and its key are kept, unless the nodes have refused that release.
+    """
+    state.write_cluster_files(cluster.build_nodes_info(), endpoints)
+    refusal = find_refusal(fetch_known_nodes(state.path))
     cached = load_cached_release(state.path)
-    is_ahead = cached is not None and cached.generation > cluster.release.generation
-    if not is_ahead or state.read_key() is None:
+    last_seen = max(cluster.release.generation, refusal.refused_generation if refusal else 0)
+    if cached is None or cached.generation <= last_seen or state.read_key() is None:
         write_key_file(state.key_file, cluster.key)
         write_atomically(state.path / CACHED_RELEASE_FILE, cluster.release_data)
-    state.write_cluster_files(cluster.build_nodes_info(), endpoints)
+    return refusal
+
+
+def find_displaced_release(
+    site: ReleaseSite, cluster: RunningCluster, refusal: Refusal | None
+) -> SignedRelease | None:
+    """Return the nodes' release if the site has the one that they have refused in its place."""
+    current = site.read(CURRENT_RELEASE_PATH, MAX_RELEASE_BYTES) if refusal else None
+    if not refusal or not current or current.data == cluster.release_data:
+        return None
+    if parse_unverified_generation(current.data) != refusal.refused_generation:
+        return None
+    return SignedRelease(
+        cluster.release, cluster.release_data, current.etag, b"", is_displaced=True
+    )
+
+
+@contextmanager
+def open_refused_site(
+    state: StateDir, cluster: RunningCluster, refusal: Refusal | None
+) -> Iterator[ReleaseSite | None]:
+    """Open the storage account or the directories that have the refused release, if any do."""
+    if refusal and state.storage_url:
+        with import_azure_operations().open_blob_site(state.read_azure_endpoints()) as site:
+            yield site if find_displaced_release(site, cluster, refusal) else None
+        return
+    copies = find_copies(state, cluster.release)
+    holders = [copy for copy in copies if find_displaced_release(copy, cluster, refusal)]
+    yield MirroredSite(holders, holders) if holders else None
+
+
+def replace_refused_release(
+    session: ClusterSession, cluster: RunningCluster, refusal: Refusal
+) -> None:
+    """Publish the nodes' release again in place of a refused one, if this operator can do that."""
+    state = StateDir(session.state_dir)
+    with open_refused_site(state, cluster, refusal) as site:
+        if site is None:
+            return
+        key = resolve_signing_key(session.signing_key, state.path)
+        if not is_allowed_signer(key, cluster.release.allowed_signers):
+            return
+        session.echo(
+            f"The nodes have refused release {refusal.refused_generation}, so a copy of their"
+            f" release {cluster.release.generation} replaces it. If the web site was restored from"
+            " a backup, run `active-passive publish` afterwards, which uploads any missing files."
+        )
+        previous = find_displaced_release(site, cluster, refusal)
+        release = drop_expired_directives(cluster.release, session.now())
+        announce_and_publish(session, ReleaseChange(site, previous, release, state.path), key)
 
 
 def restore_site_dir(session: OperatorSession, state: StateDir, cluster: RunningCluster) -> None:
@@ -208,14 +277,19 @@ def restore_site_dir(session: OperatorSession, state: StateDir, cluster: Running
     )
 
 
-def install_signing_key(session: ClusterSession, cluster: RunningCluster) -> None:
+def install_signing_key(
+    session: ClusterSession, cluster: RunningCluster, refusal: Refusal | None
+) -> None:
     """Make the nodes trust the operator's SSH key, publish a release that lists it, and exit."""
     key_path = session.signing_key or read_key_setting(session.state_dir)
     key = find_signing_key(key_path, session.state_dir)
     public_key = read_public_key(key)
     line = format_allowed_signers([public_key], parse_cluster_id(cluster.release.allowed_signers))
-    with open_release_site(session.state_dir) as site:
-        previous = require_latest_release(site, session.state_dir, key)
+    with ExitStack() as stack:
+        site = stack.enter_context(open_refused_site(StateDir(session.state_dir), cluster, refusal))
+        site = site or stack.enter_context(open_release_site(session.state_dir))
+        previous = find_displaced_release(site, cluster, refusal)
+        previous = previous or require_latest_release(site, session.state_dir, key)
         outcome = "Your signing key was not installed"
         validate_majority(cluster.release, cluster.reachable_nodes, outcome=outcome)
         names = call_nodes(

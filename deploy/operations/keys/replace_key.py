@@ -42,6 +42,8 @@ from deploy.release.edit import drop_expired_directives, reencrypt_release, vali
 from deploy.release.publish import ReleaseSite, download_application_files
 from deploy.release.signing import compute_key_fingerprint, write_key_file
 from deploy.state_dir import StateDir
+from deploy.status.judging.refused_release import validate_release_not_refused
+from deploy.status.judging.running_cluster import RunningCluster
 from deploy.util.programs import require_program
 
 POLL_SECONDS = 2.0
@@ -79,6 +81,7 @@ def replace_cluster_key(session: ClusterSession) -> KeyReplacement:
     with open_release_site(state.path) as site:
         previous = require_latest_release(site, state.path, signing_key)
         validate_may_sign(previous.release, signing_key)
+        validate_release_not_refused(RunningCluster(site, previous.release, state.path), previous)
         if previous.release.application or previous.release.encrypted_webhook_url:
             require_program("openssl")
         answers = call_nodes(session.echo, access, access.nodes, node_program.read_configuration)

@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -60,7 +61,7 @@ def copy_state(original: StateDir, copy: StateDir) -> None:
 
 def preview_change(session: OperatorSession, change: ReleaseChange) -> None:
     """Print what a release would change. Raise `CommandError` if `publish` would refuse it."""
-    review = review_change(change, session.now())
+    review = review_change(change._replace(will_confirm=sys.stdin.isatty()), session.now())
     for warning in review.threats_to_stop:
         session.echo(warning)
     print_review(session, review)

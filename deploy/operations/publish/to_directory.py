@@ -91,7 +91,7 @@ def publish_to_directory(
             folder,
             has_agent=True,
             files=files,
-            version=LocalVersion(draft.setup, settings.service),
+            version=LocalVersion(draft.setup, settings.service, settings.secrets),
             may_downgrade=options.may_downgrade,
             search_data=search_serving_node,
         )

@@ -29,6 +29,8 @@ from deploy.release.publish import Publication, SignedRelease
 from deploy.release.service_stop import get_service_stop
 from deploy.status.explaining.hints import format_name_list
 from deploy.status.explaining.start_advice import VersionChoice, find_version_choice
+from deploy.status.judging.refused_release import validate_release_not_refused
+from deploy.status.judging.running_cluster import RunningCluster
 from deploy.status.judging.upgrade_guard import validate_published_agent, validate_running_agents
 from deploy.status.reading.fetch import (
     PARSE_ERRORS,
@@ -204,6 +206,9 @@ def survey_nodes(session: ClusterSession) -> NodeSurvey:
     with open_release_site(session.state_dir) as site:
         latest = require_latest_release(site, session.state_dir, key)
         validate_published_agent(site, latest.release)
+        validate_release_not_refused(
+            RunningCluster(site, latest.release, session.state_dir), latest
+        )
     validate_may_sign(latest.release, key)
     survey = NodeSurvey(session, latest, drop_expired_directives(latest.release, session.now()))
     survey.fetch_reports()
