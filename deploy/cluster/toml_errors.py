@@ -69,5 +69,5 @@ def validate_no_escapes(path: Path, value: object) -> None:
         for item in value:
             validate_no_escapes(path, item)
     elif isinstance(value, str) and not ESCAPES.keys().isdisjoint(value):
-        written = value.translate(str.maketrans(ESCAPES))
+        written = "".join(ESCAPES.get(character, character) for character in value)
         raise CommandError(f'{path} has the invalid path "{written}". {BACKSLASH_ADVICE}')
