@@ -74,8 +74,8 @@ class LocalDisk:
     def __init__(self, root: Path, excluded: Iterable[str], seconds: float = math.inf) -> None:
         self.prefix = str(root).rstrip("/")
         self.mounts = read_mount_table(root)
-        self.accounted = {*excluded, *list_foreign_mounts(root, self.mounts)}
-        self.excluded = {*self.accounted, *PLACES_WITHOUT_ENTRY, *SYSTEM_PLACES}
+        foreign = list_foreign_mounts(root, self.mounts)
+        self.excluded = {*excluded, *foreign, *PLACES_WITHOUT_ENTRY, *SYSTEM_PLACES}
         self.deadline = time.monotonic() + seconds
         self.is_overdue = False
 

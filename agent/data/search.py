@@ -78,6 +78,7 @@ class DataSearch:
         self.profile = profile
         self.lists = lists
         listed = {*lists.directories, *lists.local_directories, *list_node_directories(root)}
+        self.listed = listed
         self.disk = LocalDisk(root, {*listed, *profile.mount_points}, seconds)
         # The agent's pages are in the document root, which may be a link into the service's files.
         self.document_root = self.resolve(DOCUMENT_ROOT)
@@ -166,7 +167,9 @@ class DataSearch:
         """Record the directories that a container may write to."""
         for path in list_volumes(read_mount_table(self.root, pid), self.disk.mounts):
             if NAMED_VOLUME_PATTERN.fullmatch(path):
-                is_data = self.disk.accounted.isdisjoint(list_ancestors(path))
+                # The lab keeps Podman's store in memory, so only the volume's own mount counts.
+                is_listed = not self.listed.isdisjoint(list_ancestors(path))
+                is_data = not is_listed and path not in self.disk.excluded
             else:
                 is_data = not self.disk.is_excluded(path) and path not in self.code_directories
             if is_data and path != "/" and self.disk.locate(path).is_dir():
@@ -176,7 +179,7 @@ class DataSearch:
         """Record the directory of a file that the service has open for writing."""
         ancestors = list_ancestors(path)
         exclusions = self.disk.excluded.intersection(ancestors)
-        is_log = exclusions == {"/var/log"} - self.disk.accounted and len(ancestors) > 3
+        is_log = exclusions == {"/var/log"} - self.listed and len(ancestors) > 3
         if not ancestors or (exclusions and not is_log):
             return
         file = self.disk.locate(path)

@@ -187,6 +187,8 @@ def test_writable_volumes_of_a_container_are_reported(node):
         node.write(f"{name}/a")
     node.install(["/srv/listed"], local_directories=[])
     assert node.list_places() == ["/opt/volume", named]
+    node.write("/etc/fstab", "none /var/lib/containers tmpfs\n")  # This is so in the lab.
+    assert f'  directories = ["/srv/listed", "/opt/volume", "{named}"]' in node.advise()
 
 
 @pytest.mark.parametrize("directory", ["/home/azureuser", "/var/www/html", "/opt"])
