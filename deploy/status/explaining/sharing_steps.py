@@ -1,13 +1,11 @@
 """Word the steps that put a node's unlisted data on the shared disk."""
 
-import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import PurePosixPath
 
 from agent.data.unlisted import UnlistedData, explain_unlisted_data
-from deploy.status.explaining.hints import SHELL_COMMAND, format_name_list
-
-DISK_PROGRAM = "python3 /etc/bootstrap/disk.py"
+from deploy.release.directory_steps import format_disk_command
+from deploy.status.explaining.hints import format_name_list
 
 
 def explain_stranded_data(found: Mapping[str, UnlistedData], active: str | None) -> str:
@@ -56,7 +54,7 @@ def list_sharing_commands(
     """Yield the commands that share each node's directories, beginning with the active node."""
     if not has_disk:
         yield "active-passive azure up --no-wait   # On your own VMs, attach the disk instead."
-        yield f"{SHELL_COMMAND.format('active')} {DISK_PROGRAM} enable"
+        yield format_disk_command("active", "enable")
     names = sorted(paths_by_node, key=lambda name: name != active)
     for name in names:
         if name != active:
@@ -68,4 +66,4 @@ def list_sharing_commands(
 
 def format_add_command(name: str, paths: Iterable[str]) -> str:
     """Return the command that shares a node's directories. It refuses unless the node is active."""
-    return f"{SHELL_COMMAND.format(name)} {DISK_PROGRAM} add {shlex.join(paths)}"
+    return format_disk_command(name, "add", *paths)
