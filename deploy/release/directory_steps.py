@@ -38,5 +38,5 @@ def list_steps_to_share(
     children = [name for name in sorted(shared) if any(is_below(name, d) for d in directories)]
     return [
         *(format_disk_command(node, "copy-back", child) for child in children),
-        format_disk_command(node, "add", *sorted(directories)),
+        format_disk_command(node, "add", *directories),
     ]

@@ -262,6 +262,18 @@ def test_upgrade_waits_until_a_listed_directory_is_on_the_shared_disk(old, local
     old.publish()
 
 
+def test_upgrade_waits_until_a_parent_has_replaced_its_shared_directory(project):
+    set_service_key(CONFIG, "directories", '["/opt/late/data"]')
+    project.publish_as_0_17_1()
+    set_service_key(CONFIG, "directories", '["/opt/late"]')
+    set_service_key(CONFIG, "local_directories", "[]")
+    project.answer_searches(UnlistedData(), unshared=["/opt/late"])
+    copy_back = [*add_on("node1")[:-2], "copy-back", "/opt/late/data"]
+    assert read_printed_commands(project.refuse()) == [copy_back, add_on("node1")]
+    project.answer_searches(UnlistedData())
+    project.publish()
+
+
 def test_upgrade_without_a_disk_gets_the_disk_from_the_old_release(old):
     old.answer_searches(LATE._replace(has_shared_disk=False))
     refusal = old.refuse()

@@ -1,6 +1,6 @@
 """Word the steps that put a node's unlisted data on the shared disk."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import PurePosixPath
 
 from agent.data.unlisted import UnlistedData, explain_unlisted_data
@@ -59,11 +59,6 @@ def list_sharing_commands(
     for name in names:
         if name != active:
             yield f"active-passive switchover --to {name}"
-        yield format_add_command(name, paths_by_node[name])
+        yield format_disk_command(name, "add", *paths_by_node[name])
     if names != [active]:
         yield "active-passive switchover off"
-
-
-def format_add_command(name: str, paths: Iterable[str]) -> str:
-    """Return the command that shares a node's directories. It refuses unless the node is active."""
-    return format_disk_command(name, "add", *paths)

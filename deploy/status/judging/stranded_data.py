@@ -19,12 +19,13 @@ from deploy.cluster.omitted_settings import OmittedSettingsError
 from deploy.cluster.service import Service
 from deploy.release.application_files import get_application_file_path
 from deploy.release.declared_places import UnlistedPlacesError
+from deploy.release.directory_steps import format_steps, list_steps_to_share
 from deploy.release.edit import build_agent
 from deploy.release.publish import parse_agent_version
 from deploy.release.service_stop import get_service_stop, identify_version
 from deploy.release.supported_versions import OLDEST_SUPPORTED_VERSION
 from deploy.status.explaining.hints import format_name_list
-from deploy.status.explaining.sharing_steps import explain_stranded_data, format_add_command
+from deploy.status.explaining.sharing_steps import explain_stranded_data
 from deploy.status.judging.running_cluster import RunningCluster
 from deploy.status.judging.upgrade_guard import read_published_agent
 
@@ -139,10 +140,13 @@ def list_upgrade_steps(
         result = search(cluster, service)
     except CommandError as error:
         return [] if is_search_optional else [*key_steps, FAILED_SEARCH_STEP.format(problem=error)]
-    return list_steps_for_data(result, service, key_steps) if result else key_steps
+    shared = cluster.serving_version.table.get("directories", ())
+    return list_steps_for_data(result, service, shared, key_steps) if result else key_steps
 
 
-def list_steps_for_data(result: SearchResult, service: Service, key_steps: list[str]) -> list[str]:
+def list_steps_for_data(
+    result: SearchResult, service: Service, shared: Sequence[str], key_steps: list[str]
+) -> list[str]:
     """Return the steps of an upgrade after a search, given those for a missing key.
 
     Listing a directory is not enough here. The update of the agent moves the service before any
@@ -169,19 +173,14 @@ def list_steps_for_data(result: SearchResult, service: Service, key_steps: list[
         *steps,
         f"The upgrade moves the service away from {name}, whose own disk has the files in"
         f" {format_name_list(result.unshared)}. First copy them to the shared disk. The service is"
-        f" down during the copy:\n  {format_add_command(name, result.unshared)}",
+        f" down during the copy:{format_steps(list_steps_to_share(result.unshared, shared, name))}",
     ]
 
 
 def list_new_directories(cluster: RunningCluster, service: Service) -> list[str]:
-    """Return the `directories` that do not overlap with those of the version that serves."""
+    """Return the `directories` that those of the version that serves do not cover."""
     shared = cluster.serving_version.table.get("directories", ())
-    return [
-        name
-        for name in service.directories
-        if not is_inside_any(PurePosixPath(name), shared)
-        and not any(PurePosixPath(other).is_relative_to(name) for other in shared)
-    ]
+    return [name for name in service.directories if not is_inside_any(PurePosixPath(name), shared)]
 
 
 def lacks_local_directories(cluster: RunningCluster, application: Application) -> bool:
