@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.update.release_client import CONFLICTING_RELEASE_MESSAGE, UNTRUSTED_RELEASE_MESSAGE
+from agent.config.release import CONFLICTING_RELEASE_MESSAGE, UNTRUSTED_RELEASE_MESSAGE
 from deploy import CommandError
 from deploy.cluster.service_warnings import get_balancer_address
 from deploy.release.publish import SignedRelease
