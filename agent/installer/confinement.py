@@ -77,15 +77,15 @@ def format_unit_words(words: Iterable[str], prefix: str = "") -> str:
     return " ".join(f'"{prefix}{word.translate(escapes)}"' for word in words)
 
 
-def render_mount_settings(skipped: list[str]) -> list[str]:
+def render_mount_settings(unit: UnitProperties, skipped: list[str]) -> list[str]:
     """Return the lines that keep the shared disk, network shares and tmpfs mounts writable."""
     directory = f"{MOUNT_LINKS_DIR}/{zlib.crc32(repr(skipped).encode()):08x}"
     command = f"-+:{LINK_MOUNTS_PATH} {directory} {format_unit_words(skipped)}"
     links = (f"-{directory}/{number}" for number in range(1, MOUNT_LINK_COUNT + 1))
+    # ExecCondition= runs before the unit's own ExecStartPre= commands, which may wait for a share.
+    keys = ["ExecCondition", "ExecStartPre"] if unit.get("ExecStartPre") else ["ExecCondition"]
     return [
-        # The first runs before the unit's own ExecStartPre= commands, and the second after them.
-        f"ExecCondition={command}",
-        f"ExecStartPre={command}",
+        *(f"{key}={command}" for key in keys),
         # Directly below a writable directory, systemd would drop the links as redundant.
         f"ReadOnlyPaths=-{MOUNT_LINKS_DIR}",
         f"ReadWritePaths={' '.join(links)}",
@@ -103,7 +103,7 @@ def render_confinement(unit: UnitProperties, places: Collection[str]) -> str:
     if unit.get("ProtectSystem") == "strict" or "/" in closed:
         writable = [path for path in writable if is_inside_any(PurePosixPath(path), HOME_TREES)]
     else:
-        lines += ["ProtectSystem=strict", *render_mount_settings([*writable, *closed])]
+        lines += ["ProtectSystem=strict", *render_mount_settings(unit, [*writable, *closed])]
     # ProtectHome= would not allow for a listed place in a home directory.
     if homes := omit_paths_inside(HOME_TREES, [*writable, *closed]):
         lines.append(f"ReadOnlyPaths={format_unit_words(homes, '-')}")

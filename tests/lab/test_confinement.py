@@ -38,7 +38,7 @@ REPORT = "#!/bin/sh\n/opt/probe > /run/probes/$1.new; mv /run/probes/$1.new /run
 JOB = "[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=/opt/report %p\n"
 UNITS = {
     "wiki.service": "[Unit]\nWants=wanted.service\n[Service]\nExecStart=/opt/wiki/wiki.py\n",
-    "worker@.service": JOB,
+    "worker@.service": f"{JOB}ExecStartPre=true\n",
     "job.service": JOB.replace("yes", "no"),
     "job.timer": "[Timer]\nOnActiveSec=1\nAccuracySec=1\n",
     "echo.socket": "[Socket]\nListenStream=127.0.0.1:7000\nAccept=yes\n",
