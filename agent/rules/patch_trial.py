@@ -3,6 +3,16 @@
 A node installs updates only while a peer has been serving for the trial period. For the last node,
 that peer is an updated one. The waiting node judges the trial from its peers' heartbeats, so the
 peers may run an older agent. See section 9 of docs/protocol.md.
+
+The trial is suspended during a rollout of the service, and fails in these cases:
+
+- An updated peer reports a failure of its service or of a health check that it did not have before.
+- systemd restarts a unit on the updated active node.
+- The updated active node has an outage or a lowered rank for the trial period.
+- Updated peers lose the active role twice, other than by a planned move.
+
+After a failed trial, the last node keeps its old packages and the active role, and no other node
+starts the updates. `has_good_peer` and `track_outage` describe the exceptions to the wait.
 """
 
 from agent.protocol.context import ClusterContext

@@ -1,6 +1,24 @@
 """Decide the order in which nodes take a new agent or operating system updates.
 
 See section 9 of docs/protocol.md.
+
+A drained node does not hold up operating system updates. The other nodes skip it, and it installs
+the updates later. They also skip it if it was drained during its own update and is unreachable, so
+with five or more nodes, two updates can overlap. A majority always remains.
+
+When several kinds of update are pending, they are applied in this order:
+
+1. A reboot that finishes operating system updates. It needs a majority without this node.
+2. A new agent, new node files or new settings. They need that majority too, and wait for the nodes
+   that come earlier in the update order.
+3. A new version of the service. It needs another reachable node, and waits until all other
+   reachable nodes have the updates of 2.
+4. Operating system updates. They wait for any node that is busy with one of the updates above. They
+   need all nodes, because an unreachable node may have been broken by the same updates.
+
+If nothing fails, all pending updates finish within ten minutes per node. This estimate assumes that
+the installation of the service takes one minute, and that operating system updates take three.
+Within two minutes after the last update, the most preferred healthy node is active again.
 """
 
 from agent.protocol.context import ClusterContext

@@ -38,6 +38,12 @@ class Feature:
     """A task besides the election. An error in a hook ends that hook and becomes a warning.
 
     Each hook does nothing until it is overridden.
+
+    The hooks run in the thread that votes, so they must not wait for systemd or another program.
+    Run a query in a worker from `create_worker`, and pass a command to `SYSTEMD_QUEUE`, which keeps
+    the commands in order. Set `blocks_promotion` if the command would harm an active node.
+    tests/agent/support/main_thread.py lists the functions that may wait, and fails each run in
+    which another one does.
     """
 
     def __init__(self, node: NodeFacts, background: BackgroundTasks, run_deadline: float) -> None:

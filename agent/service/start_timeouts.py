@@ -3,6 +3,9 @@
 A node whose systemd hangs keeps the role until a command times out, and clients wait meanwhile.
 So the first remedy is not a longer timeout, but one unit for each command. Only if that fails too,
 as on an overloaded machine, does the timeout grow.
+
+A node gives up the role when a command times out. That does not count against a new version of the
+service.
 """
 
 from typing import Annotated, NamedTuple

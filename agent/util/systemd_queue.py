@@ -2,6 +2,9 @@
 
 systemd answers nothing while it reloads, which can take seconds during an installation. If this
 node is the last voter, a vote that is so late costs the active node its lease.
+
+Some commands would harm an active node, such as those that begin an installation or a reboot. Until
+systemd has answered such a command, or the command has timed out, the node is unfit, but votes.
 """
 
 import time
