@@ -1,9 +1,6 @@
 """Lets the operator's own units and cron jobs write only to the places that cluster.toml lists.
 
 A write elsewhere then fails, instead of being confirmed and staying behind in the next move.
-
-Each unit gets a drop-in that sets ProtectSystem=strict. Which shares are mounted is known only at a
-start, so the drop-in names links in /run/writable-mounts, which a script updates before each start.
 """
 
 import shlex
