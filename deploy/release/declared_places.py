@@ -8,7 +8,12 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import PurePosixPath
 
-from agent.data.unlisted import UnlistedData, UnlistedPlace, explain_unlisted_data
+from agent.data.unlisted import (
+    UnlistedData,
+    UnlistedPlace,
+    explain_unlisted_data,
+    select_outermost_places,
+)
 from agent.disk.listed_places import PLACES_WITHOUT_ENTRY, is_inside_any
 from agent.disk.path_rules import find_broken_path_rule
 from agent.installer.units import UNIT_DIR
@@ -30,10 +35,10 @@ def refuse_declared_places(shipped: ServiceFiles, *, has_disk: bool) -> None:
     destinations = (path for source in shipped.sources for path in source.files)
     files = dict(read_small_files(shipped, filter(UNIT_FILE_PATTERN.fullmatch, destinations)))
     paths = {path for unit in service.units for path in list_declared_paths(unit, files)}
-    places = tuple(
+    places = select_outermost_places(
         UnlistedPlace(str(path), "declared", can_be_shared=not find_broken_path_rule(path))
-        for path in sorted(paths)
-        if paths.isdisjoint(path.parents) and not is_inside_any(path, PLACES_WITHOUT_ENTRY)
+        for path in paths
+        if not is_inside_any(path, PLACES_WITHOUT_ENTRY)
     )
     data = UnlistedData(places, has_shared_disk=has_disk)
     data = data.compare_with(service.directories, service.local_directories)

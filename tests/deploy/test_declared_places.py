@@ -34,6 +34,7 @@ def follow_refusal(run_cli):
         ("StateDirectory=shop\nDynamicUser=yes", '["/var/lib/private/shop"]', "[]"),
         ("ReadWritePaths=-/opt/a/ \\\n  /run/shop", '["/opt/a"]', "[]"),
         ('ReadWritePaths="/opt/my files" /usr/lib/a', "[]", '["/opt/my files", "/usr/lib/a"]'),
+        ("ReadWritePaths=/var/lib\nStateDirectory=shop", '["/var/lib/shop"]', '["/var/lib"]'),
     ],
 )
 def test_pasted_lines_lift_the_refusal(run_cli, settings, directories, local):

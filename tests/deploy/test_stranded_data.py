@@ -158,6 +158,16 @@ def test_reported_data_refuses_a_version_until_the_lines_are_pasted(serving, way
     assert serving.searched == []
 
 
+def test_data_inside_a_directory_that_cannot_be_shared_does_not_stay_behind(serving):
+    code = UnlistedPlace("/opt", "written", can_be_shared=False)
+    serving.reports["node1"] = UnlistedData((code, *LATE.places))
+    refusal = serving.refuse()
+    assert read_printed_commands(refusal) == [add_on("node1")]
+    lines = paste_service_lines(refusal, CONFIG)
+    assert lines == {"directories": '["/opt/late"]', "local_directories": '["/opt"]'}
+    serving.publish()
+
+
 def test_data_on_a_former_active_node_is_shared_from_there(serving):
     serving.reports["node3"] = LATE
     assert read_printed_commands(serving.refuse()) == [

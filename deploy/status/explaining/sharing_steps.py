@@ -6,6 +6,7 @@ from pathlib import PurePosixPath
 from agent.data.unlisted import UnlistedData, explain_unlisted_data
 from deploy.release.directory_steps import format_disk_command
 from deploy.status.explaining.hints import format_name_list
+from deploy.status.explaining.unlisted_places import merge_reports
 
 
 def explain_stranded_data(found: Mapping[str, UnlistedData], active: str | None) -> str:
@@ -14,7 +15,7 @@ def explain_stranded_data(found: Mapping[str, UnlistedData], active: str | None)
     Each command names its node. With `active` instead, a failover could make it share the empty
     directory of another node.
     """
-    data = merge_reports(found)
+    data = merge_reports(list(found.values()))
     lines = list(explain_unlisted_data(data))
     paths_by_node: dict[str, list[str]] = {}
     for path in (place.path for place in data.places if place.can_be_shared):
@@ -39,13 +40,6 @@ def explain_stranded_data(found: Mapping[str, UnlistedData], active: str | None)
 def has_data_in(report: UnlistedData, directory: str) -> bool:
     """Return whether a node has reported a directory, or one inside it."""
     return any(PurePosixPath(path).is_relative_to(directory) for path in report.paths)
-
-
-def merge_reports(found: Mapping[str, UnlistedData]) -> UnlistedData:
-    """Return the outermost places of all nodes, whose reports were compared with the same lists."""
-    places = {PurePosixPath(place.path): place for data in found.values() for place in data.places}
-    outermost = [places[path] for path in sorted(places) if places.keys().isdisjoint(path.parents)]
-    return next(iter(found.values()))._replace(places=tuple(outermost))
 
 
 def list_sharing_commands(
