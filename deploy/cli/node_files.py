@@ -41,8 +41,8 @@ CLUSTER_KEY_HELP = (
     " own SSH key."
 )
 OMITTED_FILES_NOTICE = (
-    "The service's files are too large to include in the user data, so the node downloads them with"
-    " the newest release. Publish these same files before you create the VM."
+    "The user data has no room for the service's files, so the node downloads them with the newest"
+    " release. Publish these same files, unless you already have."
 )
 
 

@@ -1,21 +1,19 @@
 """Reads and packages the files of the `setup` setting, which install the operator's application.
 
 Every node gets the files and runs the first one once. They are embedded in the cloud-init user data
-if they fit. Otherwise nodes download their encrypted copies from the release site.
+if they fit, which those of a `[service]` never do. Otherwise nodes download their encrypted copies
+from the release site.
 """
 
 import functools
-import gzip
 import os
 import re
-import zlib
 from base64 import b64encode
 from collections.abc import Iterable, Mapping
 from hashlib import sha256
 from json import detect_encoding
 from typing import Any
 
-from agent.installer.description import INSTALLER_NAME
 from agent.installer.parts import PART_BYTES
 from agent.util.files import EXECUTABLE_PREFIXES
 from deploy import CommandError
@@ -128,41 +126,19 @@ def map_setup_files_to_site_paths(setup: SetupFiles) -> dict[str, bytes]:
     }
 
 
-def may_fit_into(setup: SetupFiles, limit_bytes: int) -> bool:
-    """Return False if the files alone exceed a limit, without compressing more than that shows."""
-    if INSTALLER_NAME not in setup:
-        return sum(map(len, setup.values())) <= limit_bytes
-    total_bytes = 0
-    for content in setup.values():
-        compressor = zlib.compressobj(zlib.Z_BEST_COMPRESSION)
-        for start in range(0, len(content), limit_bytes):
-            total_bytes += len(compressor.compress(content[start : start + limit_bytes]))
-            if total_bytes > limit_bytes:
-                return False
-        total_bytes += len(compressor.flush())
-    return total_bytes <= limit_bytes
-
-
 def build_write_files_entries(setup: SetupFiles) -> list[dict[str, Any]]:
     """Build the entries for cloud-init's `write_files` module that put the setup files on a node.
 
     See https://cloudinit.readthedocs.io/en/latest/reference/modules.html#write-files.
     """
-    # Uncompressed, the installer of `[service]` would leave no room for the operator's files.
-    encode = compress_file_content if INSTALLER_NAME in setup else encode_file_content
     return [
         {
             "path": f"{SETUP_DIR}/{name}",
-            **encode(data),
+            **encode_file_content(data),
             "permissions": "0755" if data.startswith(EXECUTABLE_PREFIXES) else "0644",
         }
         for name, data in setup.items()
     ]
-
-
-def compress_file_content(data: bytes) -> dict[str, Any]:
-    """Return the content fields of a cloud-init `write_files` entry, compressed with gzip."""
-    return {"encoding": "gz+b64", "content": b64encode(gzip.compress(data, mtime=0)).decode()}
 
 
 def encode_file_content(data: bytes) -> dict[str, Any]:

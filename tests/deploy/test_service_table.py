@@ -1,20 +1,18 @@
 """Test how the `[service]` table of cluster.toml becomes the files of an application."""
 
 import codecs
-import gzip
 import io
 import json
 import subprocess
 import sys
 import zipfile
-from base64 import b64decode
 
 import pytest
 import yaml
 
 from agent.installer.description import DESCRIPTION_NAME, INSTALLER_NAME
 from deploy.cluster.settings import load_settings
-from deploy.cluster.setup_files import FILE_NAME_PATTERN
+from deploy.cluster.setup_files import FILE_NAME_PATTERN, format_checksums
 from deploy.release.application import build_application_files
 from tests.deploy import test_application
 from tests.deploy.support import fake_cluster
@@ -67,13 +65,11 @@ def test_table_becomes_installer_with_description_and_files(config):
     subprocess.run(command, input=files[INSTALLER_NAME], check=True)
 
 
-def test_user_data_has_room_for_the_installer_and_the_operators_files(config):
-    config.with_name("cluster.cnf").write_text("# A long comment.\n" * 1500)
+def test_user_data_lists_the_files_that_a_new_vm_downloads(config):
     files = build(config)
     entries = yaml.safe_load(make_user_data(setup=files))["write_files"]
-    entry = next(entry for entry in entries if entry["path"].endswith(INSTALLER_NAME))
-    assert entry["encoding"] == "gz+b64"
-    assert gzip.decompress(b64decode(entry["content"])) == files[INSTALLER_NAME]
+    entry = next(entry for entry in entries if entry["path"].endswith("setup.sha256"))
+    assert entry["content"] == format_checksums(files)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
