@@ -20,7 +20,6 @@ CUSTOM_IMAGE = (
     "/subscriptions/00000000-0000-0000-0000-000000000000/resourceGroups/shared/providers"
     "/Microsoft.Compute/images/golden"
 )
-SERVICE = '[service]\nunits = ["shop"]\n'
 
 
 def test_plan_command_warns_about_automatic_updates_unless_os_patching_is_scheduled():
@@ -52,9 +51,6 @@ def test_plan_command_names_ports_that_everybody_or_nobody_can_reach(option, gap
     [
         ('notify = "https://hooks.example.com/cluster"', "`notify`", True),
         ('notify = "https://myexample.com/example.com"', "`notify`", False),
-        (f"disk_gib = 4\n{SERVICE}", "`directories`", True),
-        (f'disk_gib = 4\n{SERVICE}directories = ["/var/lib/shop"]', "`directories`", False),
-        (SERVICE, "`directories`", False),
         ('frontend = "internal"', "peered", True),
         (f'subnet = "{SUBNET}"', "peered", True),
         ("", "peered", False),

@@ -75,7 +75,7 @@ def test_ports_that_the_lab_has_saved_one_by_one_count_as_unchanged(cluster):
 
 @pytest.mark.usefixtures("home")
 @pytest.mark.parametrize("source", ["tls/server.key", "tls", "account.json"])
-def test_private_key_in_files_causes_warning_that_names_secrets(
+def test_private_key_in_files_causes_refusal_that_names_secrets(
     tmp_path, monkeypatch, run_cli, source
 ):
     monkeypatch.chdir(tmp_path)
@@ -85,7 +85,7 @@ def test_private_key_in_files_causes_warning_that_names_secrets(
     files = f'{{ "/etc/shop/key" = "{source}", "/etc/shop/public" = "tls/server.key.pub" }}'
     Path("cluster.toml").write_text(f'[service]\nunits = ["shop"]\nfiles = {files}')
     code, _, errors = run_cli("plan")
-    assert code == 0
-    (warning,) = errors.splitlines()
-    assert_names(warning, "`files`", "`secrets`")
-    assert source in warning
+    assert code == 2
+    (refusal,) = errors.splitlines()
+    assert_names(refusal, "`files`", "`secrets`")
+    assert source in refusal

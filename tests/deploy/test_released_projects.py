@@ -17,7 +17,7 @@ from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "ce3adf6ae7732a6182f9775f9a8faccb59b8e7db774a53a66d570875ec11fc1e",
+    INSTALLER_ENTRY_MODULE: "c4615a6d42ad4e6deddcb098779dbe95c50dd4bc677d28ee2ec7adc8738e19b3",
     CHECK_ENTRY_MODULE: "4ff1e7efd3b17333097e74fe3fb6c257b5e8a29515cc1efd59bd77ca0fc1205b",
 }
 """The hashes of the bundled programs, recorded here so that their test needs no Git history."""

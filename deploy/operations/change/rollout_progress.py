@@ -169,9 +169,7 @@ class RolloutMonitor:
                 continue
             if judge_version(node, version) == VersionState.INSTALLED:
                 self.progress.report(node.node, f"version {version} is installed")
-            elif (
-                not node.failed_rollout_node
-            ):  # All nodes repeat a failure. `has_failed` prints it.
+            elif not node.failed_rollout_node:  # `has_failed` prints a failure, and only once.
                 self.progress.report(node.node, node.rollout_message or "")
         self.hidden_changes.observe(view, version)
         self.progress.report("shared disk", self.hidden_changes.warning or "")

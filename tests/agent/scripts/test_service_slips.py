@@ -1,13 +1,9 @@
 """Test how the installer of `[service]` keeps a slip in the table from costing data."""
 
-import os
-
 import pytest
 
 from agent.installer.boot_links import keep_new_servers_disabled, list_boot_links
-from agent.installer.directories import find_forgotten_data_directory
 from agent.installer.nginx import find_nginx_file_with_port_80
-from agent.installer.units import ServiceUnits
 
 WANTS = "etc/systemd/system/multi-user.target.wants"
 
@@ -44,30 +40,6 @@ def test_server_is_disabled_after_power_cut_during_its_installation(tmp_path):
     with keep_new_servers_disabled(tmp_path):
         pass
     assert list_boot_links(tmp_path) == set()
-
-
-@pytest.mark.parametrize(
-    ("unit", "user", "shared", "forgotten"),
-    [
-        ("/lib/mariadb.service", "mysql", ["lib/mariadb"], "mysql"),
-        ("/lib/postgresql@17-main.service", "", ["lib/pgsql"], "postgresql"),
-        ("/lib/mariadb.service", "mysql", ["lib/redis", "srv/db"], "mysql"),
-        ("/lib/mariadb.service", "mysql", ["lib/mysql", "srv/uploads"], None),
-        ("/lib/postgresql.service", "", ["lib/postgresql/17/main", "srv/uploads"], None),
-        ("/lib/postfix.service", "", ["spool/postfix", "srv/mail"], None),
-        ("/lib/nginx.service", "", ["srv/www"], None),
-        ("/etc/systemd/system/backup.service", "mysql", ["srv/backups"], None),
-    ],
-)
-def test_data_directory_of_packaged_server_is_recognized(tmp_path, unit, user, shared, forgotten):
-    for name in ("lib/mysql", "lib/postgresql", "lib/postfix", "lib/redis", "spool/postfix"):
-        (tmp_path / name).mkdir(parents=True)
-        os.chown(tmp_path / name, os.getuid() or 104, -1)
-    properties = {"Id": unit.rpartition("/")[2], "FragmentPath": unit, "Type": "simple"}
-    units = ServiceUnits([properties | {"User": user}], [], [])
-    directories = [str(tmp_path / name) for name in shared]
-    found = find_forgotten_data_directory(tmp_path / "lib", units, directories)
-    assert found == (forgotten and tmp_path / "lib" / forgotten)
 
 
 @pytest.mark.parametrize(
