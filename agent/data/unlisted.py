@@ -69,10 +69,11 @@ def format_lines_to_paste(data: UnlistedData) -> list[str]:
     """Return the lines of `[service]` that list all places, in `directories` if that can be."""
     shared = [place.path for place in data.places if place.can_be_shared]
     local = [place.path for place in data.places if not place.can_be_shared]
+    # Nothing may be listed inside a shared directory, or at systemd's link to a dynamic user's.
+    replaced = [*shared, *(path.replace("/var/lib/private/", "/var/lib/") for path in shared)]
 
     def extend(listed: Iterable[str], additions: list[str]) -> str:
-        # Nothing may be listed inside a shared directory.
-        kept = [name for name in listed if not is_inside_any(PurePosixPath(name), shared)]
+        kept = [name for name in listed if not is_inside_any(PurePosixPath(name), replaced)]
         return json.dumps([*kept, *additions])
 
     return [

@@ -51,6 +51,12 @@ def test_template_and_job_count(run_cli, unit, file, directory):
     assert follow_refusal(run_cli)["directories"] == f'["/var/lib/{directory}"]'
 
 
+def test_state_directory_of_a_dynamic_user_replaces_the_link_to_it(run_cli):
+    table = 'directories = ["/var/lib/shop"]\n'
+    write_project("StateDirectory=shop\nDynamicUser=yes", table=table)
+    assert follow_refusal(run_cli)["directories"] == '["/var/lib/private/shop"]'
+
+
 def test_drop_in_of_a_packaged_unit_counts(run_cli):
     write_project("StateDirectory=shop", file="more.conf", table=DROP_IN)
     assert follow_refusal(run_cli)["directories"] == '["/var/lib/shop"]'
