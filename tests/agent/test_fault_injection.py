@@ -16,6 +16,9 @@ NEEDED_FOR_STATUS_PAGE = (
     "reporting/cycle_reporter.py:CycleReporter.report_cycle",
     "reporting/cycle_reporter.py:CycleReporter._publish_status",
     "reporting/legacy_status.py:build_warning_entries",
+    "reporting/node_status.py:add_status_entries",
+    "reporting/node_status.py:encode_node_status",
+    "reporting/status_page.py:build_minimal_status",
     "reporting/status_page.py:shorten_json",
     "reporting/status_page.py:write_status_page",
 )

@@ -1,12 +1,11 @@
 """Tests that deploying the output of `azure template` gives the same cluster as `azure up`."""
 
-import base64
-import gzip
 import json
 import re
 
 import pytest
 
+from deploy.cluster.setup_files import compute_sha256
 from tests.azure.support.helpers import run_up, send_request, take_snapshot
 from tests.azure.support.scenarios import (
     NETWORK_GROUP,
@@ -48,15 +47,15 @@ def test_arm_template_deployment_gives_same_resources_as_up_command(operator, se
 
 def test_service_table_reaches_the_nodes_by_up_command_and_by_arm_template(operator):
     operator.write_settings(ports=["3306"], disk_gib=64)
-    write_file(operator, "cluster.cnf", b"[mysqld]\n")
+    content = b"[mysqld]\n"
+    write_file(operator, "cluster.cnf", content)
     with (operator.folder / "cluster.toml").open("a") as file:
         file.write('[service]\nunits = "mariadb"\ndirectories = "/var/lib/mysql"\n')
         file.write('files = { "/etc/mysql/conf.d/cluster.cnf" = "cluster.cnf" }\n')
     run_up(operator)
     by_up = operator.azure.get_cloud_init_files("node2")
-    assert by_up["/etc/bootstrap/setup/service-installer.py"]["permissions"] == "0755"
-    compressed = base64.b64decode(by_up["/etc/bootstrap/setup/cluster.cnf"]["content"])
-    assert gzip.decompress(compressed) == b"[mysqld]\n"
+    (checksums,) = (file for path, file in by_up.items() if path.endswith("/setup.sha256"))
+    assert f"{compute_sha256(content)}  cluster.cnf" in checksums["content"]
     assert operator.run("down", "--yes", "--disk").code == 0
     assert deploy_template(operator, generate_template(operator)).status_code == 201
     by_template = operator.azure.get_cloud_init_files("node2")

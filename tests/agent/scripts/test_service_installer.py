@@ -21,6 +21,7 @@ pytestmark = pytest.mark.skipif(os.getuid() != 0, reason="needs root to mount")
 
 SHOP_UNIT = {"shop.service": "User=shop\n"}
 SCRIPT_SETTING = 'setup = ["setup.sh"]'
+MARIADB = 'units = ["mariadb"]\ndirectories = ["/var/lib/mysql"]'
 SITE = "/etc/apache2/sites-enabled/shop.conf"
 DECLARATIONS = "/etc/systemd/system/active-disk.service.d/directories.conf"
 
@@ -37,7 +38,7 @@ def make_table(units, directories):
 
 def make_files_table(*targets):
     entries = "".join(f'"{target}" = "source"\n' for target in targets)
-    return f'units = ["mariadb"]\n[service.files]\n{entries}'
+    return f"{MARIADB}\n[service.files]\n{entries}"
 
 
 @pytest.mark.slow
@@ -54,14 +55,15 @@ def make_files_table(*targets):
 def test_missing_directory_is_created_for_the_application(node, units, directory, unit_text, owner):
     files = {"shop.service": f"[Service]\n{unit_text}", "web.service": "[Service]\n"}
     files |= {unit: "[Unit]\n" for unit in units if "." in unit}
-    output = node.install(make_table(units, [directory]), files)
+    table = make_table(units, [directory]) + '\nlocal_directories = ["/var/lib/redis"]'
+    output = node.install(table, files)
     assert node.shell(f"stat -c %U {directory}") == owner
     assert_names(output, directory, owner)
 
 
 @pytest.mark.slow
-def test_state_directory_of_a_dynamic_user_is_refused_with_advice_that_works(node):
-    files = {"billing.service": "User=billing\nDynamicUser=yes\nStateDirectory=billing\n"}
+def test_directory_of_a_dynamic_user_is_refused_with_advice_that_works(node):
+    files = {"billing.service": "User=billing\nDynamicUser=yes\n"}
     output = node.install(
         make_table(["billing"], ["/var/lib/billing"]), files, code=loader.EXIT_EXPLAINED
     )
@@ -73,6 +75,7 @@ def test_state_directory_of_a_dynamic_user_is_refused_with_advice_that_works(nod
     node.get_path("/etc/bootstrap/setup.done").unlink()
     assert_names(loader.find_setup_problem(paths).message, "billing.service", "/var/lib/private")
 
+    files["billing.service"] += "StateDirectory=billing\n"
     node.install(make_table(["billing"], ["/var/lib/private/billing"]), files)
 
 
@@ -81,7 +84,7 @@ def test_account_that_another_program_creates_meanwhile_is_not_claimed(node):
     snapshot_accounts(node.root)  # A power cut has left this.
     node.fake_program("systemctl", f"echo other$$:x:2000:0::/: >> /etc/passwd{FAKE_SYSTEMCTL}")
     script = "#!/bin/sh\necho own:x:2001:0::/: >> /etc/passwd\n"
-    node.install('units = ["mariadb"]', {"setup.sh": script}, SCRIPT_SETTING)
+    node.install(MARIADB, {"setup.sh": script}, SCRIPT_SETTING)
     assert load_state_file(node.root, ACCOUNTS_STATE_FILE)["user"]["created"] == ["own"]
 
 
@@ -114,7 +117,7 @@ def test_apache_can_still_restart_after_its_configuration_was_refused(node):
 @pytest.mark.slow
 def test_refused_directory_leaves_only_the_earlier_ones_bound_and_apache_running(node):
     node.write("/etc/apache2-bootstrap/apache2.conf")
-    node.install(make_table(["mariadb"], ["/var/lib/mysql"]))
+    node.install(MARIADB)
     declarations = node.read(DECLARATIONS)
     table = make_table(["mariadb"], ["/var/lib/mysql", "/var/lib/redis", "/home"])
     assert_names(node.refuse(table, settings='ports = ["80"]\ncluster_port = 8001'), "/home")
@@ -136,7 +139,7 @@ def test_file_for_another_version_of_a_package_is_refused_each_time(node):
 def test_refusal_of_the_disk_program_is_passed_on(node):
     program = "import sys\nprint('Refused (overlap):\\nIt overlaps.', file=sys.stderr)\n"
     node.write("/etc/bootstrap/disk.py", program + "sys.exit(2 if 'bind' in sys.argv else 0)")
-    problem = node.refuse(make_table(["mariadb"], ["/var/lib/mysql"]))
+    problem = node.refuse(MARIADB)
     assert (problem.code, str(problem)) == ("overlap", "It overlaps")
 
 
@@ -145,7 +148,7 @@ def test_setup_script_sees_a_large_file_whole(node, tmp_path):
     package = random.Random(1).randbytes(LARGE_BYTES)
     (tmp_path / "maker.deb").write_bytes(package)
     files = {"setup.sh": "#!/bin/sh\nls\nsha256sum maker.deb\n"}
-    output = node.install('units = ["mariadb"]', files, 'setup = ["setup.sh", "maker.deb"]')
+    output = node.install(MARIADB, files, 'setup = ["setup.sh", "maker.deb"]')
     assert f"{hashlib.sha256(package).hexdigest()}  maker.deb" in output
     assert "-maker.deb" not in output
 
