@@ -102,7 +102,9 @@ restrict_mounts() {{
 log_failed_writes() {{
     local PATH=/usr/bin:/bin
     trap '' TERM
-    tee -p /dev/fd/3 3>&2 | grep -aiF -m 20 '{READ_ONLY_ERROR}' | logger -t {CRON_JOB_IDENTIFIER}
+    # tee must not open cron's file again, or it would overwrite the job's other output.
+    tee -p /dev/fd/3 3>&1 >&2 |
+        grep -aiF -m 20 '{READ_ONLY_ERROR}' | logger -t {CRON_JOB_IDENTIFIER}
 }}
 
 run_job() {{

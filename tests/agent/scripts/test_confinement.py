@@ -118,3 +118,13 @@ def test_cron_job_can_write_only_to_listed_places_and_shares(node):
     output = node.shell(f"{CRON_CONFINEMENT_PATH} sh -c '{job}'", code=3)
     assert_names(output, "/etc/unlisted/a", "Read-only file system")
     node.shell("ls /etc/listed/a /etc/share/a; mkdir /etc/unlisted/a")
+
+
+def test_confined_cron_job_keeps_all_its_output_for_the_mail(node):
+    node.fake_program("dpkg-query", "echo cron installed")
+    table = f'{SHOP}\nfiles = {{ "/etc/cron.d/a" = "a.cron" }}'
+    node.install(table, {"shop.service": PLAIN, "a.cron": "@daily root true\n"})
+    # Debian's cron collects both streams in one file.
+    job = "echo report; echo failure >&2; sleep 0.3; echo summary"
+    node.shell(f"{CRON_CONFINEMENT_PATH} sh -c '{job}' > /run/mail 2>&1")
+    assert sorted(node.read("/run/mail").split()) == ["failure", "report", "summary"]
