@@ -34,7 +34,7 @@ from agent.data.unlisted import UnlistedData, UnlistedPlace, select_outermost_pl
 from agent.disk.directories_conf import read_directories_conf
 from agent.disk.listed_places import EVERYWHERE
 from agent.disk.login_paths import find_hidden_login_path
-from agent.disk.path_rules import DOCUMENT_ROOT, find_broken_path_rule
+from agent.disk.path_rules import DOCUMENT_ROOT, PLACEHOLDER_SUFFIXES, find_broken_path_rule
 
 MAX_UNLISTED_PLACES = 50
 PROGRAM_PARENTS = (*STATE_PARENTS, "/srv")
@@ -122,9 +122,18 @@ class DataSearch:
         names = (name for name in list_ancestors(path) if name.isprintable() and "`" not in name)
         self.evidence.setdefault(next(names, "/"), evidence)
 
+    def has_code(self, path: str) -> bool:
+        """Return whether the shared disk would hide more than placeholders in a directory."""
+        if path not in self.code_directories:
+            return False
+        return path in list_ancestors(self.document_root) or any(
+            name.startswith((f"{path}/", f"/.{path}/")) and not name.endswith(PLACEHOLDER_SUFFIXES)
+            for name in self.installed_files
+        )
+
     def can_be_shared(self, path: str) -> bool:
         """Return whether `directories` would accept a place."""
-        if path in self.code_directories or path in COMMON_PARENTS:
+        if self.has_code(path) or path in COMMON_PARENTS:
             return False
         is_refused = find_broken_path_rule(PurePosixPath(path)) or find_hidden_login_path(
             Path(path)
@@ -171,7 +180,7 @@ class DataSearch:
                 is_listed = not self.listed.isdisjoint(list_ancestors(path))
                 is_data = not is_listed and path not in self.disk.excluded
             else:
-                is_data = not self.disk.is_excluded(path) and path not in self.code_directories
+                is_data = not self.disk.is_excluded(path) and not self.has_code(path)
             if is_data and path != "/" and self.disk.locate(path).is_dir():
                 self.record(path, "volume")
 

@@ -197,6 +197,18 @@ def test_directory_that_cannot_be_shared_is_not_proposed_for_the_disk(node, dire
     assert {"  directories = []", f'  local_directories = ["{directory}"]'} <= set(node.advise())
 
 
+def test_placeholder_does_not_keep_uploads_or_a_volume_off_the_shared_disk(node):
+    installed = ["/opt/app/main.py", "/opt/app/uploads/.gitignore", "/opt/app/volume/.keep"]
+    node.write("/etc/bootstrap/installer/files.json", json.dumps(dict.fromkeys(installed, ())))
+    node.write("/opt/app/uploads/a.png", owned_from="/opt/app/uploads")
+    node.write("/opt/app/volume/a")
+    node.write("/proc/7/mountinfo", "5 4 8:1 /opt/app/volume /data rw - ext4 a rw")
+    node.write("/proc/7/status", "Name:\tapp\nUid:\t0\t0\nNSpid:\t7\t1\n")
+    node.write("/proc/self/mountinfo", "1 0 8:1 / / rw - ext4 a rw")
+    node.write("/sys/fs/cgroup/active.slice/shop.service/cgroup.procs", "7\n")
+    assert '  directories = ["/opt/app/uploads", "/opt/app/volume"]' in node.advise()
+
+
 def test_name_from_the_service_cannot_control_a_terminal_or_mark_a_command(node):
     for name in ("/srv/a/\x1b[2J", "/srv/b/`reboot`"):
         node.write(f"{name}/file", owned_from=name)
