@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import PurePosixPath
 
+from agent.data.search import COMMON_PARENTS
 from agent.data.unlisted import (
     UnlistedData,
     UnlistedPlace,
@@ -15,7 +16,7 @@ from agent.data.unlisted import (
     select_outermost_places,
 )
 from agent.disk.listed_places import PLACES_WITHOUT_ENTRY, is_inside_any
-from agent.disk.path_rules import find_broken_path_rule
+from agent.disk.path_rules import PLACEHOLDER_SUFFIXES, find_broken_path_rule
 from agent.installer.units import UNIT_DIR
 from deploy import CommandError
 from deploy.release.migration_wiring import UNIT_FILE_PATTERN, read_small_files
@@ -35,16 +36,29 @@ def refuse_declared_places(shipped: ServiceFiles, *, has_disk: bool) -> None:
     destinations = (path for source in shipped.sources for path in source.files)
     files = dict(read_small_files(shipped, filter(UNIT_FILE_PATTERN.fullmatch, destinations)))
     paths = {path for unit in service.units for path in list_declared_paths(unit, files)}
+    # The installer judges a mount point, because it knows whether that is a network share.
+    mounts = (text for name, text in files.items() if name.endswith(".mount"))
+    mount_points = [word for text in mounts for word in read_words([text], "Where")]
     places = select_outermost_places(
-        UnlistedPlace(str(path), "declared", can_be_shared=not find_broken_path_rule(path))
+        UnlistedPlace(str(path), "declared", can_be_shared(path, shipped))
         for path in paths
-        if not is_inside_any(path, PLACES_WITHOUT_ENTRY)
+        if not is_inside_any(path, (*PLACES_WITHOUT_ENTRY, *mount_points))
     )
     data = UnlistedData(places, has_shared_disk=has_disk)
     data = data.compare_with(service.directories, service.local_directories)
     if data.places:
         problem = f"{service.config.path} does not list all places where the service keeps files."
         raise UnlistedPlacesError("\n".join([problem, *explain_unlisted_data(data)]))
+
+
+def can_be_shared(path: PurePosixPath, shipped: ServiceFiles) -> bool:
+    """Return whether a place may be proposed for `directories`, as a node's search decides it."""
+    has_code = any(
+        f"{name}/".startswith(f"{path}/") and not name.endswith(PLACEHOLDER_SUFFIXES)
+        for source in shipped.sources
+        for name in source.files
+    )
+    return not (has_code or str(path) in COMMON_PARENTS or find_broken_path_rule(path))
 
 
 def list_declared_paths(unit: str, files: Mapping[str, bytes]) -> Iterator[PurePosixPath]:

@@ -34,6 +34,7 @@ def follow_refusal(run_cli):
         ("StateDirectory=shop\nDynamicUser=yes", '["/var/lib/private/shop"]', "[]"),
         ("ReadWritePaths=-/opt/a/ \\\n  /run/shop", '["/opt/a"]', "[]"),
         ('ReadWritePaths="/opt/my files" /usr/lib/a', "[]", '["/opt/my files", "/usr/lib/a"]'),
+        ("ReadWritePaths=/home /opt", "[]", '["/home", "/opt"]'),
         ("ReadWritePaths=/var/lib\nStateDirectory=shop", '["/var/lib/shop"]', '["/var/lib"]'),
     ],
 )
@@ -55,6 +56,23 @@ def test_state_directory_of_a_dynamic_user_replaces_the_link_to_it(run_cli):
     table = 'directories = ["/var/lib/shop"]\n'
     write_project("StateDirectory=shop\nDynamicUser=yes", table=table)
     assert follow_refusal(run_cli)["directories"] == '["/var/lib/private/shop"]'
+
+
+@pytest.mark.parametrize("path", ["/opt/shop", "/opt/shop/settings.json"])
+def test_files_of_the_version_are_not_proposed_for_the_shared_disk(run_cli, path):
+    Path("settings.json").write_text("{}")
+    table = 'files = { "/opt/shop/settings.json" = "settings.json" }\n'
+    write_project(f"ReadWritePaths={path} /opt/shop/uploads", table=table)
+    lines = {"directories": '["/opt/shop/uploads"]', "local_directories": f'["{path}"]'}
+    assert follow_refusal(run_cli) == lines
+
+
+def test_network_share_needs_no_entry(run_cli):
+    Path("share").write_text("[Mount]\nWhat=//host/files\nWhere=/mnt/files\nType=cifs\n")
+    table = 'files = { "/etc/systemd/system/mnt-files.mount" = "share" }\n'
+    write_project("ReadWritePaths=/mnt/files/shop", table=table)
+    code, _, errors = run_cli("plan")
+    assert code == 0, errors
 
 
 def test_drop_in_of_a_packaged_unit_counts(run_cli):
