@@ -35,6 +35,7 @@ class ShippedFile(NamedTuple):
     destination: str
     mode: int
     has_own_entry: bool  # The setting names this file, and not only its directory.
+    entry_parent: str = ""  # The destination of the file's entry is in this directory.
 
 
 class Mistake(Enum):
@@ -81,7 +82,7 @@ def find_mistake(file: ShippedFile, content: bytes) -> Mistake | None:
     if name == "pyvenv.cfg":
         return Mistake.VIRTUAL_ENVIRONMENT
     # Some libraries are published with their authors' own settings, and with keys for tests.
-    is_in_library = LIBRARY_PATTERN.search(file.destination)
+    is_in_library = LIBRARY_PATTERN.search(file.destination, len(file.entry_parent))
     is_meant = file.has_own_entry and file.mode & stat.S_IROTH
     if not is_in_library and not is_meant and content.startswith(SQLITE_HEADER):
         return Mistake.DATABASE

@@ -123,8 +123,8 @@ def test_name_of_a_source_may_end_with_a_dot():
 
 @pytest.mark.parametrize(
     ("content", "fits"),
-    [(bytes(15 * MB), True), (random.Random(1).randbytes(MB), False)],
-    ids=["zeros", "noise"],
+    [(b"a" * 40_000, True), (bytes(15 * MB), False)],
+    ids=["small", "large"],
 )
 def test_user_data_embeds_all_that_fits_and_renders_nothing_else(monkeypatch, content, fits):
     lengths = []
@@ -132,7 +132,7 @@ def test_user_data_embeds_all_that_fits_and_renders_nothing_else(monkeypatch, co
     monkeypatch.setattr(
         yaml, "safe_dump", lambda data, **more: lengths.append(len(str(data))) or dump(data, **more)
     )
-    user_data = make_user_data(setup={"service-installer.py": b"#!", "data": content})
+    user_data = make_user_data(setup={"setup.sh": b"#!", "data": content})
     assert ("/etc/bootstrap/setup/data" in user_data) == fits
     assert max(lengths) < 2 * cloud_init.MAX_USER_DATA_BYTES
 
@@ -361,6 +361,11 @@ def test_libraries_and_samples_get_no_warning(run_cli):
     tree = {"vendor/README.md": README_OF_DOTENV, ".env.example": "", "node_modules/psl/.env": ""}
     write_project({f"dist/{name}": text for name, text in tree.items()})
     assert list_warnings(run_cli) == []
+
+
+def test_application_below_a_directory_named_vendor_is_no_library(expect_error):
+    write_project({"dist/.env": "PASSWORD=of-nobody\n"}, {"/opt/vendor/app": "dist"})
+    assert_names(expect_error("plan"), "dist/.env", "`secrets`")
 
 
 def test_each_source_is_read_once(run_cli, monkeypatch):
