@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from agent.data.mount_table import LOCAL_FILE_SYSTEMS
+from agent.disk.listed_places import CRON_CONFINEMENT_PATH
 from agent.installer.description import CHECK_UNIT, DESCRIPTION_NAME
 from agent.installer.state_files import STATE_DIR
 from agent.util.files import read_optional_text
@@ -61,6 +62,7 @@ class ServiceProfile(NamedTuple):
     names: frozenset[str]
     mentioned_paths: frozenset[str]
     """The owner does not identify what root writes, but a unit's name or settings may."""
+    has_unconfined_cron_jobs: bool
 
 
 def read_json_object(path: Path) -> dict[str, Any]:
@@ -189,6 +191,14 @@ def read_setup_script(root: Path) -> str:
     return read_optional_text(root / "etc/bootstrap/setup" / name) or ""
 
 
+def read_unconfined_cron_files(root: Path) -> str:
+    """Return the text of the version's cron files, or "" if their jobs are confined."""
+    if (root / CRON_CONFINEMENT_PATH[1:]).exists():
+        return ""
+    names = (name for name in read_installed_files(root) if name.startswith("/etc/cron"))
+    return "\n".join(read_optional_text(root / name[1:]) or "" for name in names)
+
+
 def identify_creator(root: Path) -> str:
     """Return a hash of those parts of a version that create directories."""
     packages = read_installed_description(root).get("packages")
@@ -245,6 +255,7 @@ def read_service_profile(root: Path) -> ServiceProfile:
         for unit in units
         for key in ("ExecStart", "Environment", "WorkingDirectory")
     )
+    cron_files = read_unconfined_cron_files(root)
     services = [unit["Id"] for unit in units if unit["Id"].endswith(".service")]
     return ServiceProfile(
         units=units,
@@ -261,5 +272,6 @@ def read_service_profile(root: Path) -> ServiceProfile:
             if unit.get("Where", "/") != "/" and unit.get("Type") not in LOCAL_FILE_SYSTEMS
         ),
         names=frozenset(re.split("[@.]", name)[0] for name in services),
-        mentioned_paths=frozenset(MENTIONED_PATH_PATTERN.findall(settings)),
+        mentioned_paths=frozenset(MENTIONED_PATH_PATTERN.findall(f"{settings} {cron_files}")),
+        has_unconfined_cron_jobs=bool(cron_files),
     )

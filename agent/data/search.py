@@ -157,9 +157,10 @@ class DataSearch:
             for unit in services
             if unit["Id"] not in confined and unit.get("User", "") in ("", "root", "nobody")
         ]
-        self.may_root_write = bool(root_units)
+        has_cron_jobs = self.profile.has_unconfined_cron_jobs
+        self.may_root_write = has_cron_jobs or bool(root_units)
         # A job has no process most of the time. A package's server may give up root at once.
-        self.does_root_write = any(map(is_own_unit, root_units))
+        self.does_root_write = has_cron_jobs or any(map(is_own_unit, root_units))
         for process in processes:
             if process.is_in_container:
                 self.examine_volumes(process.pid)

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import PurePosixPath
 from typing import Annotated, NamedTuple
 
-from agent.disk.listed_places import is_inside_any
+from agent.disk.listed_places import EVERYWHERE, is_inside_any
 
 EVIDENCE_TEXTS = {
     "declared": "a unit names it in StateDirectory= or ReadWritePaths=",
@@ -95,6 +95,8 @@ def explain_unlisted_data(data: UnlistedData) -> Iterator[str]:
                 f"{place.path} cannot be on the shared disk. If it holds data, make the service"
                 " keep that data in one of `directories`."
             )
+    if EVERYWHERE in data.paths:
+        yield 'With "/" in `local_directories`, the cluster no longer looks for forgotten data.'
     if any(place.can_be_shared for place in data.places):
         yield "If a directory's content may stay behind, move its entry to `local_directories`."
         if not data.has_shared_disk:

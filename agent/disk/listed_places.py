@@ -27,6 +27,7 @@ PLACES_WITHOUT_ENTRY = (MOUNT_POINT, *SCRATCH_PLACES, *PACKAGE_PLACES)
 
 # The installer makes writes to other places fail, and the agent finds those in the journal.
 CONFINEMENT_DROP_IN = "zz-writes-of-cluster.conf"  # With zz, it follows the operator's drop-ins.
+CRON_CONFINEMENT_PATH = "/usr/local/lib/active-passive/confine-cron-job"
 CRON_JOB_IDENTIFIER = "cron-job"
 READ_ONLY_ERROR = "read-only file system"
 

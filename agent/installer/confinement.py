@@ -10,6 +10,7 @@ from pathlib import PurePosixPath
 
 from agent.disk.listed_places import (
     CONFINEMENT_DROP_IN,
+    CRON_CONFINEMENT_PATH,
     EVERYWHERE,
     PLACES_WITHOUT_ENTRY,
     is_inside_any,
@@ -19,7 +20,7 @@ from agent.installer.confinement_scripts import (
     MOUNT_LINK_COUNT,
     render_cron_confinement,
 )
-from agent.installer.cron import CRON_CONFINEMENT_PATH, CRON_LAUNCHER_PATH
+from agent.installer.cron import CRON_LAUNCHER_PATH
 from agent.installer.description import NodeService
 from agent.installer.mounting_units import does_unit_mount
 from agent.installer.own_units import ANY_CONNECTION, find_own_services
@@ -28,6 +29,11 @@ from agent.installer.units import UNIT_DIR, UnitProperties
 LINK_MOUNTS_PATH = "/usr/local/lib/active-passive/link-writable-mounts"
 MOUNT_LINKS_DIR = "/run/writable-mounts"
 HOME_TREES = ("/home", "/root")  # ProtectSystem=strict leaves these writable.
+MAIL_QUEUES = tuple(
+    f"/var/spool/{name}"
+    for name in ("dma", "exim4", "mqueue-client", "nullmailer", "postfix/maildrop")
+)
+"""`sendmail` writes here. A mail server that runs on every node delivers that after a move too."""
 PROTECTED_SYSTEM_TREES = {
     "yes": ("/usr", "/boot", "/efi"),
     "full": ("/usr", "/boot", "/efi", "/etc"),
@@ -119,7 +125,7 @@ def render_confinement_files(service: NodeService, shipped: Collection[str]) -> 
     """
     if EVERYWHERE in service.local_directories:
         return {}
-    places = [*PLACES_WITHOUT_ENTRY, *service.directories, *service.local_directories]
+    places = [*PLACES_WITHOUT_ENTRY, *MAIL_QUEUES, *service.directories, *service.local_directories]
     texts = {}
     for unit in find_own_services(service.units, shipped):
         name = unit["Id"].replace(ANY_CONNECTION, "@.service")

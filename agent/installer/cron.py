@@ -14,7 +14,6 @@ from agent.util.files import EXECUTABLE_PREFIXES
 from agent.util.refusal import RefusalError
 
 CRON_LAUNCHER_PATH = "/usr/local/lib/active-passive/run-cron-job"
-CRON_CONFINEMENT_PATH = "/usr/local/lib/active-passive/confine-cron-job"
 CRON_JOBS_DIR = "/usr/local/lib/active-passive/cron"
 SYSTEM_CRONTAB = "/etc/crontab"
 ANACRONTAB = "/etc/anacrontab"

@@ -130,6 +130,18 @@ def test_closed_file_of_the_service_leads_to_its_data_directory(node, file, owne
     assert node.list_places() == [directory]
 
 
+def test_what_cron_jobs_write_counts_until_they_are_confined(node):
+    cron_file = "/etc/cron.d/shop"
+    node.write(cron_file, "@daily root report; pg_dumpall > /var/backups/shop.sql\n")
+    node.write(f"/{loader.STATE_DIR}/files.json", json.dumps({cron_file: {}}))
+    node.write("/srv/reports/a.csv")
+    node.write("/var/backups/shop.sql")
+    confinement = node.write(loader.CRON_CONFINEMENT_PATH)
+    assert node.list_places() == []
+    confinement.unlink()
+    assert node.list_places() == ["/srv/reports", "/var/backups"]
+
+
 def test_what_root_writes_counts_only_if_the_service_could_have_written_it(node):
     node.write("/data/orders")
     node.write("/var/lib/billing/orders")

@@ -17,7 +17,7 @@ from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "c0e70976bd3decfed5762b3aa308c472b9f8d88244ba220e6710d7141e83b687",
+    INSTALLER_ENTRY_MODULE: "63547eb29b00339ebd379f8358ceeae392beb1faf3619417fe4ca522c7026ca6",
     CHECK_ENTRY_MODULE: "4ff1e7efd3b17333097e74fe3fb6c257b5e8a29515cc1efd59bd77ca0fc1205b",
 }
 """The hashes of the bundled programs, recorded here so that their test needs no Git history."""

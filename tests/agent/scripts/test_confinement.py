@@ -8,8 +8,7 @@ import shlex
 
 import pytest
 
-from agent.disk.listed_places import CONFINEMENT_DROP_IN
-from agent.installer.cron import CRON_CONFINEMENT_PATH
+from agent.disk.listed_places import CONFINEMENT_DROP_IN, CRON_CONFINEMENT_PATH
 from tests.agent.support.disk_nodes import boot_disk_nodes
 from tests.agent.support.installer_node import USER_IDS, InstallerNode
 from tests.support.messages import assert_names
@@ -56,6 +55,11 @@ def test_own_units_and_what_they_start_are_confined_until_everything_is_listed(n
     assert list_confined(node) == {"shop.service", "worker.service", "nightly.service"}
     node.install(f'{table}\nlocal_directories = ["/"]')
     assert list_confined(node) == set()
+
+
+def test_confined_unit_can_hand_mail_to_the_nodes_own_mail_server(node):
+    node.install(SHOP, {"shop.service": PLAIN})
+    assert {"/var/spool/exim4", "/var/spool/postfix/maildrop"} < read_paths(node, "ReadWritePaths")
 
 
 @pytest.mark.parametrize(
