@@ -296,6 +296,8 @@ def describe_needed_action(view: ClusterView) -> str:
         reason = node.get_reason_fields("application_due")
         if reason.get("code") == "application_held_back":
             return f"{find_remedy(reason, node.node)} in another terminal."
+        if reason.get("code") == "application_set_up":
+            continue  # The node's list of directories is only half written.
         for warning in node.warnings:
             if warning.code == "disk_directory_missing":
                 minutes = ROLLOUT_ABSENCE_TIMEOUT_SECONDS / 60
