@@ -33,7 +33,7 @@ from deploy.release.parts import merge_digests_of_parts
 from deploy.release.publish import ReleaseSite
 from deploy.release.signing import ENCRYPTION_OVERHEAD_BYTES, run_openssl_enc
 
-SERVICE_KEYS = ("packages", "units", "directories", "check", "silence_seconds")
+SERVICE_KEYS = ("packages", "units", "directories", "local_directories", "check", "silence_seconds")
 PROGRAM_NAMES = (INSTALLER_NAME, CHECK_PROGRAM_NAME)
 MAX_LISTED_FILES = 20
 """A directory with more changes than this is named as a whole."""
@@ -159,7 +159,7 @@ def describe_versions(old: Version, new: Version, service: Service | None) -> It
         yield "The changed files cannot be listed, because the site lacks the published version."
         return
     for key in SERVICE_KEYS:
-        before, after = (version.table.get(key) for version in (old, new))
+        before, after = (version.table.get(key, []) for version in (old, new))
         if old.has_service and new.has_service and before != after:
             yield f"[service] {key}: {format_value(before)} -> {format_value(after)}"
     if old.has_service != new.has_service:

@@ -62,8 +62,10 @@ def test_dry_run_names_the_operators_files_and_changes_nothing(network, ann):
     (ann.project / "src/old.html").unlink()
     for name in ("src/run", "my settings.conf", "db-password"):
         write(ann, name, f"second {name}\n")
-    write(ann, "cluster.toml", ann.read("cluster.toml").replace('"false"', '"true"'))
+    edited = '"true"\nlocal_directories = ["/opt/cache"]'
+    write(ann, "cluster.toml", ann.read("cluster.toml").replace('"false"', edited))
     expected = [
+        '[service] local_directories: [] -> ["/opt/cache"]',
         '[service] check: "false" -> "true"',
         "file my settings.conf: changed",
         "file src/old.html: removed",

@@ -343,7 +343,7 @@ def publish_lab_release(lab: Lab) -> Release:
     release = build_first_release(settings, nodes, build_agent(), signers, cluster=LAB_CLUSTER_NAME)
     if previous:
         release = set_agent_and_addresses(previous.release, nodes, now)
-    names = settings.explicit_names & {*LIVE_SETTINGS, "notify", "setup"}
+    names = settings.explicit_names & {*LIVE_SETTINGS, "notify", "secrets", "setup"}
     settings = replace(settings, explicit_names=names)
     running = RunningCluster(site, previous.release, LAB_STATE_DIR) if previous else None
     draft = build_next_release(release, settings, lab.setup, LAB_STATE_DIR / "cluster.key", running)
