@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 from agent.config.release import Release
 from agent.config.settings import format_setting_value
-from deploy.cluster.client_filter import is_placeholder
+from deploy.cluster.client_filter import is_placeholder, needs_http_from
 from deploy.cluster.operating_systems import DEBIAN_13, TESTED_SYSTEMS, find_image_system
 from deploy.cluster.plan import Plan, has_unknown_peers, wants_network_filter
 from deploy.cluster.ports import Port, format_ports
@@ -98,7 +98,9 @@ def find_network_gaps(plan: Plan, *, is_new: bool) -> Iterator[str]:
     """Yield a sentence for each port that is open to everybody or nobody, or shared unsafely."""
     settings = plan.settings
     ports = format_ports(plan.ports)
-    if any(source in EVERYBODY for source in settings.http_from):
+    if is_new and needs_http_from(settings):
+        yield f"`azure up` needs `http_from`, because everybody could connect to port {ports}."
+    elif any(source in EVERYBODY for source in settings.http_from):
         yield f"Everybody can connect to port {ports}. Set `http_from` to your clients' addresses."
     elif is_placeholder(settings.http_from):
         yield (

@@ -22,6 +22,12 @@ CUSTOM_IMAGE = (
 )
 
 
+def test_plan_command_says_that_a_port_is_not_opened_without_http_from():
+    assert (
+        "`azure up` needs `http_from`" in CliRunner().invoke(plan_command, ["--ports=3306"]).output
+    )
+
+
 def test_plan_command_warns_about_automatic_updates_unless_os_patching_is_scheduled():
     assert "patch_window" in CliRunner().invoke(plan_command, []).output
     result = CliRunner().invoke(plan_command, ["--patch-window=Sun 02:00"])
