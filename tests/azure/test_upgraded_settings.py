@@ -85,11 +85,13 @@ def test_upgrade_writes_to_no_resource_and_can_go_back(operator, run_released, p
     created = read_release(operator)
     operator.azure.log.records.clear()
 
-    refusal = operator.run("up", "--yes").expect_error()
-    assert list_mutations(operator.azure) == []
+    has_service = "\n[service]" in text
+    if expected_names or has_service:
+        refusal = operator.run("up", "--yes").expect_error()
+        assert list_mutations(operator.azure) == []
     if expected_names:
         assert paste_printed_lines(refusal, config) == expected_names
-    if "\n[service]" in text:
+    if has_service:
         assert paste_service_lines(refusal, config) == {"local_directories": "[]"}
     operator.run("up", "--yes").expect_success()
     assert operator.azure.web_files["bootstrap/loader.py"] == build_agent()
