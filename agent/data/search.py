@@ -14,7 +14,7 @@ import os
 import re
 import stat
 from collections.abc import Collection, Iterable
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 
 from agent.data.activity import (
     ServiceProcess,
@@ -32,9 +32,10 @@ from agent.data.profile import (
 )
 from agent.data.unlisted import UnlistedData, UnlistedPlace, select_outermost_places
 from agent.disk.directories_conf import read_directories_conf
+from agent.disk.layout import find_path_problem
 from agent.disk.listed_places import EVERYWHERE
 from agent.disk.login_paths import find_hidden_login_path
-from agent.disk.path_rules import DOCUMENT_ROOT, PLACEHOLDER_SUFFIXES, find_broken_path_rule
+from agent.disk.path_rules import DOCUMENT_ROOT, PLACEHOLDER_SUFFIXES
 
 MAX_UNLISTED_PLACES = 50
 PROGRAM_PARENTS = (*STATE_PARENTS, "/srv")
@@ -135,9 +136,7 @@ class DataSearch:
         """Return whether `directories` would accept a place."""
         if self.has_code(path) or path in COMMON_PARENTS:
             return False
-        is_refused = find_broken_path_rule(PurePosixPath(path)) or find_hidden_login_path(
-            Path(path)
-        )
+        is_refused = find_path_problem(Path(path)) or find_hidden_login_path(Path(path))
         return not is_refused and not self.disk.locate(path).is_file()
 
     def examine_known_place(self, name: str, evidence: str) -> None:

@@ -53,8 +53,9 @@ def explain_failed_writes(
         names = ", ".join(map(repr, list(paths.values())[:MAX_NAMED_PATHS]))
         advice.append(
             f"{unit} could not write to {names or 'a file that its log does not name'}. Your own"
-            " units and jobs may write only to listed places. Add the directory to `directories`"
-            " in [service], or to `local_directories` if a move may leave its content behind, and"
-            " run `active-passive publish`"
+            " units and jobs may write only to listed places. Data belongs in one of `directories`"
+            " in [service]: give it a directory of its own, without code and outside /root, and"
+            " list that directory by its absolute path. List a directory in `local_directories`"
+            " only if a move may lose its content. Then run `active-passive publish`"
         )
     return advice

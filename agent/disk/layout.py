@@ -5,7 +5,7 @@ is /srv/active/cluster-directories/var-lib-mysql.
 """
 
 from collections.abc import Collection, Iterable
-from pathlib import Path
+from pathlib import Path, PurePath
 
 from agent.disk.path_rules import MOUNT_POINT, find_broken_path_rule
 from agent.util.refusal import RefusalError
@@ -17,7 +17,7 @@ SHARED_COPIES_DIR = Path(MOUNT_POINT, SHARED_COPIES_NAME)
 MAX_NAME_BYTES = 200  # A file name has at most 255 bytes, and this leaves room for a prefix.
 
 
-def encode_directory_name(directory: Path) -> str:
+def encode_directory_name(directory: PurePath) -> str:
     """Return a directory's name on the shared disk, such as `var-lib-mysql` for /var/lib/mysql."""
     return str(directory)[1:].replace("-", "%2d").replace("/", "-")
 
@@ -46,7 +46,7 @@ def get_shared_copy_path(directory: Path) -> Path:
     return SHARED_COPIES_DIR / encode_directory_name(directory)
 
 
-def find_path_problem(directory: Path) -> str | None:
+def find_path_problem(directory: PurePath) -> str | None:
     """Return a message if a directory with this path cannot be on the shared disk, or else None."""
     if problem := find_broken_path_rule(directory):
         return problem

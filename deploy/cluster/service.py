@@ -8,8 +8,8 @@ from difflib import get_close_matches
 from pathlib import Path, PurePosixPath
 from urllib.parse import urlsplit
 
+from agent.disk.layout import find_path_problem
 from agent.disk.listed_places import EVERYWHERE, is_inside_any
-from agent.disk.path_rules import find_broken_path_rule
 from agent.installer.description import CHECK_UNIT, DEFAULT_SILENCE_SECONDS, URL_PREFIXES
 from deploy import CommandError
 
@@ -179,7 +179,7 @@ def parse_directories(config: ConfigText, names: list[str]) -> tuple[str, ...]:
     directories: list[PurePosixPath] = []
     for name in names:
         directory = PurePosixPath(name)
-        problem = find_broken_path_rule(directory)
+        problem = find_path_problem(directory)
         for other in directories:
             if directory.is_relative_to(other) or other.is_relative_to(directory):
                 problem = f"{directory} overlaps with {other}. List only the outer directory"

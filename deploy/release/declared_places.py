@@ -15,8 +15,9 @@ from agent.data.unlisted import (
     explain_unlisted_data,
     select_outermost_places,
 )
+from agent.disk.layout import find_path_problem
 from agent.disk.listed_places import PLACES_WITHOUT_ENTRY, is_inside_any
-from agent.disk.path_rules import PLACEHOLDER_SUFFIXES, find_broken_path_rule
+from agent.disk.path_rules import PLACEHOLDER_SUFFIXES
 from agent.installer.units import UNIT_DIR
 from deploy import CommandError
 from deploy.release.migration_wiring import UNIT_FILE_PATTERN, read_small_files
@@ -58,7 +59,7 @@ def can_be_shared(path: PurePosixPath, shipped: ServiceFiles) -> bool:
         for source in shipped.sources
         for name in source.files
     )
-    return not (has_code or str(path) in COMMON_PARENTS or find_broken_path_rule(path))
+    return not (has_code or str(path) in COMMON_PARENTS or find_path_problem(path))
 
 
 def list_declared_paths(unit: str, files: Mapping[str, bytes]) -> Iterator[PurePosixPath]:

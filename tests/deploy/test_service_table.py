@@ -126,6 +126,7 @@ def test_data_outside_etc_is_delivered_byte_for_byte(config):
         ('["mariadb"]', '["apache2"]', 1, "cluster_port = "),
         ('"/var/lib/mysql"', '"/var/lib"', 7, "/var/lib/dpkg"),
         ('"/var/lib/mysql"', '"data"', 7, "`..`"),
+        ('"/var/lib/mysql"', '"/.local"', 7, "`/.`"),
         ('"/var/lib/mysql"', '"/data", "/data/db"', 7, "/data/db"),
         ('"mariadb-admin ping"', '["mariadb-admin", "ping"]', 8, 'like "mariadb-admin'),
         ("mariadb-admin ping", "localhost:3306", 8, "http://"),
