@@ -7,8 +7,9 @@ for all its instances. pam.sh reads the list too.
 
 from collections.abc import Collection, Iterable
 
+from agent.service.records import has_cluster_drop_in
 from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT, STOP_UNIT
-from agent.service.unit_files import scan_units_part_of
+from agent.service.unit_files import glob_unit_files, select_unit_files
 from agent.util.files import read_optional_text, write_atomic
 from agent.util.paths import Paths
 
@@ -18,10 +19,23 @@ SPARED_UNITS = frozenset({STOP_UNIT, DISK_UNIT})
 
 def begin_kill_list(paths: Paths, unit_names: Collection[str]) -> None:
     """Write the list for a new term, in which these units may start. Raises `OSError`."""
-    # The service may start instances of these templates at any time.
-    owners = {ACTIVE_TARGET, *unit_names} - SPARED_UNITS
-    templates = [name for name, _ in scan_units_part_of(paths, owners, pattern="*@.service")]
-    save_kill_list(paths, select_units_to_kill([*unit_names, *templates]))
+    followers = list_unloaded_followers(paths, {ACTIVE_TARGET, *unit_names} - SPARED_UNITS)
+    save_kill_list(paths, select_units_to_kill([*unit_names, *followers]))
+
+
+def list_unloaded_followers(paths: Paths, owners: Collection[str]) -> list[str]:
+    """Return the services and templates that stop with an owner, judging by their files.
+
+    The service may start them at any time, and systemd names them only afterwards. Of the packages'
+    units, only templates are read, because hundreds of uncached files would delay a failover.
+    """
+    files = [
+        (name, path)
+        for name, path in glob_unit_files(paths, "*.service")
+        if "@." in name or path.is_relative_to(paths.agent_unit.parent)
+    ]
+    followers = select_unit_files(paths, files, ("PartOf", "Requires", "BindsTo"), owners)
+    return [name for name, _ in followers if not has_cluster_drop_in(paths, name)]
 
 
 def extend_kill_list(paths: Paths, unit_names: Collection[str]) -> None:

@@ -68,17 +68,27 @@ def resolve_unit_alias(paths: Paths, name: str) -> str:
     return name
 
 
-def scan_units_part_of(
-    paths: Paths, owners: Iterable[str], pattern: str = "*.*"
-) -> Iterator[tuple[str, Path]]:
-    """Yield the unit name and path of each installed file that sets `PartOf=` to an owner.
+def scan_units_part_of(paths: Paths, owners: Iterable[str]) -> Iterator[tuple[str, Path]]:
+    """Yield the unit name and path of each installed file that sets `PartOf=` to an owner."""
+    return select_unit_files(paths, glob_unit_files(paths, "*.*"), ["PartOf"], owners)
 
-    Only the files and drop-ins of the units whose names match the pattern are read.
-    """
-    owner_names = set(owners)
+
+def glob_unit_files(paths: Paths, pattern: str) -> list[tuple[str, Path]]:
+    """Return the unit name and path of each installed file and drop-in that systemd would read."""
+    files: dict[tuple[str, ...], Path] = {}
     for directory in list_installation_directories(paths):
         for path in (*directory.glob(pattern), *directory.glob(f"{pattern}.d/*.conf")):
-            values = re.findall(r"^\s*PartOf\s*=(.*)", read_optional_text(path) or "", re.MULTILINE)
-            if owner_names.intersection(" ".join(values).split()):
-                name = path.relative_to(directory).parts[0].removesuffix(".d")
-                yield resolve_unit_alias(paths, name), path
+            files.setdefault(path.relative_to(directory).parts, path)
+    return [(parts[0].removesuffix(".d"), path) for parts, path in files.items()]
+
+
+def select_unit_files(
+    paths: Paths, files: Iterable[tuple[str, Path]], keys: Iterable[str], owners: Iterable[str]
+) -> Iterator[tuple[str, Path]]:
+    """Yield those of the files that name an owner in one of the keys, with aliases resolved."""
+    owner_names = set(owners)
+    setting = re.compile(rf"^\s*(?:{'|'.join(keys)})\s*=(.*)", re.MULTILINE)
+    for name, path in files:
+        values = setting.findall(read_optional_text(path) or "")
+        if owner_names.intersection(" ".join(values).split()):
+            yield resolve_unit_alias(paths, name), path

@@ -1,8 +1,11 @@
 """stop.sh knows the name of every unit that can run, without a later answer of systemd."""
 
+from pathlib import Path
+
 import pytest
 
 from tests.agent.support import loader
+from tests.support.builds import write_tree
 
 PART_OF_SERVICE = "[Unit]\nPartOf=active.target\n"
 
@@ -45,6 +48,27 @@ def test_templates_are_listed_only_if_all_their_instances_stop_with_the_service(
     loader.begin_kill_list(world.paths, ["web.service", "tunnel@shop.service"])
     expected = {"web.service", "tunnel@shop.service", "job@.service", "worker@.service"}
     assert read_kill_list(world) == expected
+
+
+@pytest.mark.parametrize("name", ["export.service", "export@.service"])
+@pytest.mark.parametrize("key", ["PartOf", "Requires", "BindsTo"])
+def test_unit_that_stops_with_the_service_is_listed_before_systemd_loads_it(world, key, name):
+    (world.paths.agent_unit.parent / name).write_text(f"[Unit]\n{key}=a.service web.service\n")
+    loader.begin_kill_list(world.paths, ["web.service"])
+    assert read_kill_list(world) == {"web.service", name}
+
+
+def test_unit_that_runs_on_every_node_is_not_listed_for_a_line_without_effect(world):
+    requirement = "[Unit]\nRequires=web.service\n"
+    files = {
+        "usr/lib/systemd/system/exporter@.service": requirement,
+        "etc/systemd/system/exporter@.service": "[Unit]\n",
+        "etc/systemd/system/apache2.service.d/own.conf": requirement,
+        f"etc/systemd/system/apache2.service.d/{loader.CLUSTER_DROP_IN}": "",
+    }
+    write_tree(Path(world.paths.root), files)
+    loader.begin_kill_list(world.paths, ["web.service"])
+    assert read_kill_list(world) == {"web.service"}
 
 
 @pytest.mark.parametrize(
