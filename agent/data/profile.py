@@ -29,7 +29,7 @@ UNIT_QUERY_SECONDS = 30
 SEARCH_PROPERTIES = (
     "Id,FragmentPath,SourcePath,DropInPaths,Type,User,DynamicUser,ProtectSystem,StateDirectory,"
     "ReadWritePaths,WorkingDirectory,ExecStart,Environment,Where,Wants,Requires,BindsTo,"
-    "ConsistsOf,Triggers"
+    "OnSuccess,OnFailure,ConsistsOf,Triggers"
 )
 GENERIC_USER_IDS = frozenset({0, 65534})  # root and nobody own the files of many programs.
 STATE_PATH_PATTERN = re.compile(r"/var/(?:lib|spool)/[\w+-][\w.+-]*")
@@ -93,7 +93,7 @@ def list_started_units(unit: ShownUnit) -> set[str]:
     def read(*keys: str) -> set[str]:
         return {name for key in keys for name in unit.get(key, "").split()}
 
-    names = read("Wants", "Requires", "BindsTo")
+    names = read("Wants", "Requires", "BindsTo", "OnSuccess", "OnFailure")
     if not is_own_unit(unit):
         names = {name for name in names if name in read("ConsistsOf") or name.endswith(".mount")}
     return {name for name in names | read("Triggers") if name.endswith(STARTED_SUFFIXES)}

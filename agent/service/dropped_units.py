@@ -4,7 +4,7 @@ setup.py gives each of them a drop-in with `PartOf=active.target`. So they remai
 they and their dependencies keep their start guards. But the agent neither starts nor misses them.
 """
 
-from agent.service.dependencies import find_managed_units
+from agent.service.dependencies import PULLS_IN_PROPERTIES, find_managed_units
 from agent.service.systemd import ACTIVE_TARGET, Units
 from agent.util.paths import DROPPED_DROP_IN, Paths
 
@@ -28,7 +28,7 @@ def find_retired_units(units: Units) -> set[str]:
         in_use = find_managed_units(units, excluded=unused)
         needed: set[str] = set()
         for name in {ACTIVE_TARGET, *in_use} & units.keys():
-            needed |= units[name].related("Wants", "Requires", "BindsTo", "Triggers")
+            needed |= units[name].related(*PULLS_IN_PROPERTIES, "Triggers")
         if unused.isdisjoint(needed):
             leftovers = find_managed_units(units).keys() - in_use.keys()
             return {name for name in leftovers if name in units and units[name].is_down}

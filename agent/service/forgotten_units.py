@@ -2,6 +2,7 @@
 
 import contextlib
 
+from agent.service.dependencies import STARTED_BY_PROPERTIES
 from agent.service.records import has_cluster_drop_in, known_units
 from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT, INACTIVE_EXIT, Unit, show_units
 from agent.service.unit_files import scan_units_part_of
@@ -36,7 +37,7 @@ def is_forgotten(unit: Unit) -> bool:
         return False
     if unit.timestamp(INACTIVE_EXIT) or unit.is_oneshot or unit["BusName"]:
         return False
-    return not unit.related("WantedBy", "RequiredBy", "BoundBy", "TriggeredBy")
+    return not unit.related(*STARTED_BY_PROPERTIES)
 
 
 def find_forgotten_units(paths: Paths) -> tuple[str, ...]:

@@ -8,10 +8,8 @@ whatever its `Type=`. A unit that the service starts by itself is never part of 
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 
+from agent.service.dependencies import PULLS_IN_PROPERTIES
 from agent.service.systemd import ACTIVE_TARGET, TRIGGER_SUFFIXES, Unit, Units
-
-PULLS_IN_PROPERTIES = ("Wants", "Requires", "BindsTo")
-"""Starting a unit also starts the units that it lists in these properties."""
 
 Jobs = Mapping[str, set[str]]
 """The units of each job, by the name of the service that the trigger activates."""
