@@ -13,8 +13,8 @@ from agent.installer.units import UnitProperties
 START_COMMAND_PROPERTIES = ("ExecStartPre", "ExecStart", "ExecStartPost")
 MOUNT_COMMAND_PATTERN = re.compile(
     r"""
-    (?: ^ | [;&|(] | \b(?:if|then|else|do|exec|sudo|sh\ -\w*c)\ ) [ \t]* (?:/\S*/)?
-    (?: mount(?:\.\w+)?\ +[-/"$\w]
+    (?: ^ | [\s;&|(`'"] ) (?: /\S*/ )?
+    (?: mount(?:\.\w+)? [ \t]+ (?: [-/"'$\\] | [\w.@-]+[:=/] )
       | (?:blobfuse2?|sshfs|s3fs|gcsfuse|mount-s3|bindfs|gocryptfs)\ [^=]
       | rclone\ (?:\S+\ )*mount\b
       | podman\ (?:-\S+\ |container\ |pod\ |kube\ )*(?:run|start|play)\b
