@@ -7,10 +7,16 @@ import re
 from collections.abc import Collection, Iterable
 from pathlib import PurePosixPath
 
-from agent.disk.listed_places import PLACES_WITHOUT_ENTRY, READ_ONLY_ERROR, is_inside_any
+from agent.disk.listed_places import (
+    CROSS_DEVICE_ERROR,
+    PLACES_WITHOUT_ENTRY,
+    READ_ONLY_ERROR,
+    is_inside_any,
+)
 
 FAILED_WRITE_PATTERN = re.compile(f"{READ_ONLY_ERROR}|readonly database", re.IGNORECASE)
 """Matches the C library's text for EROFS, which most languages print, and that of SQLite."""
+FAILED_RENAME_PATTERN = re.compile(CROSS_DEVICE_ERROR, re.IGNORECASE)
 PATH_AFTER_ERROR_PATTERN = re.compile(r"""(?:,\ \w+|\ ?:)\ b?['"]([^'"]+)|\ @\ \w+\ -\ (\S+)""")
 """Matches what Node.js, Python, .NET and Ruby add to that text."""
 PATH_BEFORE_ERROR_PATTERN = re.compile(
@@ -42,7 +48,10 @@ def explain_failed_writes(
     """
     ignored = (*KERNEL_TREES, *PLACES_WITHOUT_ENTRY, *listed)
     paths_by_unit: dict[str, dict[PurePosixPath, str]] = {}
+    renaming_units = set()
     for unit, message in messages:
+        if FAILED_RENAME_PATTERN.search(message, 0, MAX_MESSAGE_CHARS):
+            renaming_units.add(unit)
         path = find_unwritable_path(message)
         if path is not None and not is_inside_any(PurePosixPath(path), ignored):
             paths = paths_by_unit.setdefault(unit, {})
@@ -58,4 +67,11 @@ def explain_failed_writes(
             " list that directory by its absolute path. List a directory in `local_directories`"
             " only if a move may lose its content. Then run `active-passive publish`"
         )
+    advice.extend(
+        f"{unit} could not move or link a file from one listed place to another, because each is a"
+        " mount point. Let it create its temporary files in the place where they end up. If a move"
+        " may lose the content of both places, you can instead list their common parent in"
+        " `local_directories`. Then run `active-passive publish`"
+        for unit in sorted(renaming_units)
+    )
     return advice

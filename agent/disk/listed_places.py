@@ -30,6 +30,7 @@ CONFINEMENT_DROP_IN = "zz-writes-of-cluster.conf"  # With zz, it follows the ope
 CRON_CONFINEMENT_PATH = "/usr/local/lib/active-passive/confine-cron-job"
 CRON_JOB_IDENTIFIER = "cron-job"
 READ_ONLY_ERROR = "read-only file system"
+CROSS_DEVICE_ERROR = "cross-device link"  # A `rename` cannot leave its place.
 
 
 def is_inside_any(path: PurePath, directories: Iterable[str]) -> bool:

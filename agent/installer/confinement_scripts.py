@@ -7,7 +7,7 @@ each, which would take too long in Python.
 import shlex
 from collections.abc import Iterable
 
-from agent.disk.listed_places import CRON_JOB_IDENTIFIER, READ_ONLY_ERROR
+from agent.disk.listed_places import CRON_JOB_IDENTIFIER, CROSS_DEVICE_ERROR, READ_ONLY_ERROR
 from agent.disk.path_rules import MOUNT_POINT
 
 MOUNT_LINK_COUNT = 32
@@ -104,7 +104,8 @@ log_failed_writes() {{
     trap '' TERM
     # tee must not open cron's file again, or it would overwrite the job's other output.
     tee -p /dev/fd/3 3>&1 >&2 |
-        grep -aiF -m 20 '{READ_ONLY_ERROR}' | logger -t {CRON_JOB_IDENTIFIER}
+        grep -aiF -m 20 -e '{READ_ONLY_ERROR}' -e '{CROSS_DEVICE_ERROR}' |
+        logger -t {CRON_JOB_IDENTIFIER}
 }}
 
 run_job() {{
@@ -118,8 +119,13 @@ run_job() {{
 }}
 
 # Usage, as root: confine-cron-job COMMAND...
-exec /usr/bin/unshare --mount --propagation slave \
-    /bin/bash -pc "$(declare -f; declare -p writable); run_job \"\$@\"" "$0" "$@"
+# COMMAND moves to a variable, or a job that runs `pgrep -f` might find it in this command line.
+if [[ $# != 0 ]]; then
+    CONFINED_COMMAND=${{*@Q}} exec /usr/bin/unshare --mount --propagation slave "$0"
+fi
+eval "set -- $CONFINED_COMMAND"
+unset CONFINED_COMMAND
+run_job "$@"
 """
 
 

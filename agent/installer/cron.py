@@ -50,8 +50,16 @@ fi
 # This program exists unless `local_directories` lets the jobs write everywhere.
 confine=${0%/*}/confine-cron-job
 [ -e "$confine" ] || confine=
-HOME=$(getent passwd "$1" | cut -d : -f 6) LOGNAME=$1 \\
-    exec $confine /usr/bin/setpriv --reuid="$1" --regid="$(id -g "$1")" --init-groups "$2"
+# cron has applied PAM's limits and umask for root, so ask PAM for those of the job's user.
+limits=
+if [ "$1" != root ]; then
+    query='umask; prlimit --raw --noheadings --output RESOURCE,SOFT,HARD'
+    session=$(/usr/bin/su -s /bin/sh -c "$query" "$1" < /dev/null 2> /dev/null)
+    limits=$(echo "$session" | sed -En 's/^([A-Z]+) (\\w+) (\\w+)$/--\\L\\1=\\2:\\3/p')
+    umask $(echo "$session" | grep -x '0[0-7]*') > /dev/null
+fi
+HOME=$(getent passwd "$1" | cut -d : -f 6) LOGNAME=$1 exec $confine ${limits:+prlimit $limits} \\
+    /usr/bin/setpriv --reuid="$1" --regid="$(id -g "$1")" --init-groups "$2"
 """
 
 
@@ -114,7 +122,7 @@ def convert_crontab(path: str, text: str) -> dict[str, str]:
         script = f"{get_cron_job_path(path)}.{number}"
         scripts[script] = render_cron_job(job["command"], variables)
         launch = shlex.join([CRON_LAUNCHER_PATH, job["user"], script])
-        lines.append(f"{job['schedule']} root {launch}{job['input'] or ''}")
+        lines.append(f"{job['schedule']} root exec {launch}{job['input'] or ''}")
     if not scripts:
         return {}
     return {**scripts, path: CRON_FILE_HEADER + "".join(f"{line}\n" for line in lines)}

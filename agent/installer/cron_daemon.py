@@ -16,7 +16,7 @@ CRON_UNIT = "cron.service"
 def validate_cron_users(converted_files: Iterable[bytes]) -> None:
     """Raise `RefusalError` if the user of a job does not exist."""
     for content in converted_files:
-        for user in re.findall(rf" root {CRON_LAUNCHER_PATH} '?([^\s']+)".encode(), content):
+        for user in re.findall(rf" root exec {CRON_LAUNCHER_PATH} '?([^\s']+)".encode(), content):
             try:
                 pwd.getpwnam(user.decode())
             except KeyError:

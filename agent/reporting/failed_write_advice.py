@@ -5,7 +5,11 @@ import json
 from pathlib import Path
 
 from agent.disk.directories_conf import read_directories_conf
-from agent.disk.failed_writes import FAILED_WRITE_PATTERN, explain_failed_writes
+from agent.disk.failed_writes import (
+    FAILED_RENAME_PATTERN,
+    FAILED_WRITE_PATTERN,
+    explain_failed_writes,
+)
 from agent.disk.listed_places import CONFINEMENT_DROP_IN, CRON_JOB_IDENTIFIER
 from agent.util.paths import Paths
 from agent.util.programs import run_program
@@ -29,7 +33,7 @@ def read_failed_writes(paths: Paths) -> list[tuple[str, str]]:
         "--all",
         f"--since=@{installed_at:.0f}",
         f"--lines={MAX_FAILED_WRITES}",
-        f"--grep={FAILED_WRITE_PATTERN.pattern}",
+        f"--grep={FAILED_WRITE_PATTERN.pattern}|{FAILED_RENAME_PATTERN.pattern}",
         "--case-sensitive=no",
         "--output=json",
         "--output-fields=MESSAGE,_SYSTEMD_UNIT,SYSLOG_IDENTIFIER",

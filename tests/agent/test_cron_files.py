@@ -21,7 +21,7 @@ def test_job_gets_its_variables_and_the_launcher_does_not(tmp_path):
     mail, job = list_lines(files.pop(PATH))
     ((script_path, script),) = files.items()
     assert mail == "MAILTO=app"
-    assert job == f"5 4 * * 1 root {cron.CRON_LAUNCHER_PATH} app {script_path}%in"
+    assert job == f"5 4 * * 1 root exec {cron.CRON_LAUNCHER_PATH} app {script_path}%in"
     assert subprocess.check_output(["sh", "-c", script], text=True) == f"x  y %d {tmp_path}\n"
 
 

@@ -42,3 +42,15 @@ def test_no_entry_is_advised_where_none_would_help():
     messages = [("wiki.service", f"open {path}: read-only file system") for path in paths]
     messages.append(("wiki.service", "open /opt/wiki/db: permission denied"))
     assert explain_failed_writes(messages, ["/var/lib/wiki"]) == []
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        "OSError: [Errno 18] Invalid cross-device link: '/var/tmp/a' -> '/opt/wiki/cache/a'",
+        "Error: EXDEV: cross-device link not permitted, rename '/tmp/a' -> '/var/cache/a'",
+    ],
+)
+def test_failed_rename_between_two_places_is_explained_once(message):
+    (advice,) = explain_failed_writes([("wiki.service", message)] * 2)
+    assert_names(advice, "wiki.service", "temporary files", "common parent")

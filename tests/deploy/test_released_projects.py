@@ -17,7 +17,7 @@ from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "3f0837d42b356d22d0b04982d5dd0c732c522323d5dc35771d7e2080c5127357",
+    INSTALLER_ENTRY_MODULE: "392c8f617802420037ffea2c9d3d802153ac26aa607a5a0d04cb0f88d3e9e424",
     CHECK_ENTRY_MODULE: "4ff1e7efd3b17333097e74fe3fb6c257b5e8a29515cc1efd59bd77ca0fc1205b",
 }
 """The hashes of the bundled programs, recorded here so that their test needs no Git history."""

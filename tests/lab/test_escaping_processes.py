@@ -40,6 +40,8 @@ PLAIN_UNITS = {
     "worker@.service": f"{ONESHOT}ExecStart={CLEAN_SU.format('instance')}\n",
     "job.service": f"{ONESHOT}ExecStart={CLEAN_SU.format('job')}\n",
     "job.timer": "[Timer]\nOnActiveSec=1\nAccuracySec=1\n",
+    "dump.service": "[Unit]\nOnSuccess=upload.service\n[Service]\nType=oneshot\nExecStart=true\n",
+    "dump.timer": "[Timer]\nOnActiveSec=1\nAccuracySec=1\n",
     "web.service": "[Unit]\nWants=wanted.service wanted-pam.service\n"
     "[Service]\nExecStart=/usr/bin/python3 -m http.server -d /usr/share 8080\n",
 }
@@ -48,6 +50,7 @@ SYNTAX_JOBS = r"""
 A = "it's  me"
 SHELL=/bin/bash
 * * * * * app { echo "$A" a\%b 'c\\d\e' $HOME $LOGNAME $PWD $0; id; cat; } > /tmp/@NAME@%one%two
+* * * * * app { ulimit -n; umask; } > /tmp/@NAME@-session
 """
 SERVICE_JOBS = """\
 * * * * * root date >> /tmp/unguarded
@@ -56,6 +59,8 @@ SERVICE_JOBS = """\
 """
 SHIPPED = {
     "/opt/daemon": DAEMON,
+    "/etc/security/limits.d/app.conf": "app - nofile 777\n",
+    "/etc/systemd/system/upload.service": f"{ONESHOT}ExecStart=/opt/daemon upload\n",
     "/etc/sudoers.d/clerk": "clerk ALL=(app) NOPASSWD: ALL\n",
     "/etc/init.d/legacy": '#!/bin/sh\n[ "$1" != start ] || su - app -c "/opt/daemon init"\n',
     "/etc/systemd/system/wanted.service": f"{ONESHOT}ExecStart={CLEAN_SU.format('wanted')}\n",
@@ -68,6 +73,7 @@ SHIPPED = {
     "/etc/cron.hourly/billing": "#!/bin/sh\ndate >> /tmp/hourly\n",
 }
 DAEMONS = {*LAUNCHERS, "pam", "instance", "job", "init", "wanted", "wanted-pam", "user", "cron"}
+DAEMONS |= {"upload"}
 SETUP = """#!/bin/sh -e
 usermod --home /opt --shell /bin/sh app
 id clerk || useradd --uid 1501 --user-group --home-dir /opt clerk
@@ -86,7 +92,7 @@ stop_seconds = 5
 setup = ["setup.sh", "node.cron"]
 [service]
 packages = ["sudo"]
-units = ["web", "launchers", "pam", "worker@1", "job.timer", "legacy", "user@1503"]
+units = ["web", "launchers", "pam", "worker@1", "job.timer", "dump.timer", "legacy", "user@1503"]
 [service.files]
 """
 LOGIN_SCRIPT = """
@@ -129,6 +135,8 @@ def assert_only_node_runs_service(lab, active):
     assert daemons.keys() == DAEMONS
     assert not {name: cgroup for name, cgroup in daemons.items() if "session-" in cgroup}
     run_script(lab, active, "cd /tmp; diff original converted; ls guarded unguarded hourly")
+    script = "cd /tmp; grep -x 777 original-session && diff original-session converted-session"
+    lab.wait_for("the limits of the job's user", lambda: succeeds(lab, active, script))
     for node in lab.nodes.keys() - {active}:
         assert find_daemons(lab, node) == {}
         traces = run_script(lab, node, "ls /tmp").split()
@@ -153,7 +161,7 @@ def test_no_process_behind_pam_or_cron_outlives_its_term(tmp_path, suite):
         assert set(lab.list_warning_codes()) <= {"unit_unsupervised"}  # The daemons are forked.
         assert_no_local_changes()
 
-        run_script(lab, "node1", "systemctl stop job")  # A switchover waits for a running job.
+        run_script(lab, "node1", "systemctl stop job upload")  # A switchover waits for jobs.
         run_slow_command("switchover", "--to", "node2", CLUSTER)
         lab.wait_until_active("node2")
         assert find_daemons(lab, "node1") == {}

@@ -68,6 +68,9 @@ def test_confined_unit_can_hand_mail_to_the_nodes_own_mail_server(node):
         ("/usr/bin/blobfuse2 mount /mnt/blobs", False),
         ("/usr/bin/podman run --cgroups=disabled shop", False),
         ("/bin/sh -ec mkdir -p /mnt/a; mount -t cifs //a/b /mnt/a", False),
+        ("/bin/sh -c if ! mount /mnt/a; then exit 1; fi", False),
+        ("/bin/sh -c until mount files.example.com:/a /mnt/a; do sleep 1; done", False),
+        ("/usr/bin/timeout 30 mount LABEL=a /mnt/a", False),
         ("/bin/sh /srv/mounts.sh", False),
         ("/bin/sh /srv/talks.sh", True),
         ("/usr/bin/podman exec db pg_dump", True),
@@ -132,3 +135,13 @@ def test_confined_cron_job_keeps_all_its_output_for_the_mail(node):
     job = "echo report; echo failure >&2; sleep 0.3; echo summary"
     node.shell(f"{CRON_CONFINEMENT_PATH} sh -c '{job}' > /run/mail 2>&1")
     assert sorted(node.read("/run/mail").split()) == ["failure", "report", "summary"]
+
+
+def test_no_wrapper_of_a_confined_cron_job_shows_its_paths_to_pgrep(node):
+    node.fake_program("dpkg-query", "echo cron installed")
+    table = f'{SHOP}\nfiles = {{ "/etc/cron.d/a" = "a.cron" }}'
+    node.install(table, {"shop.service": PLAIN, "a.cron": "@daily root true\n"})
+    job = """sh -c 'echo "$0"; cat /proc/$PPID/cmdline' "the job's name" """
+    name, wrapper = node.shell(f"{CRON_CONFINEMENT_PATH} {job}").split("\n", 1)
+    assert name == "the job's name"
+    assert wrapper.split("\0") == ["/bin/bash", "-p", CRON_CONFINEMENT_PATH, ""]
