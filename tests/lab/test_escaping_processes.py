@@ -41,7 +41,7 @@ PLAIN_UNITS = {
     "job.service": f"{ONESHOT}ExecStart={CLEAN_SU.format('job')}\n",
     "job.timer": "[Timer]\nOnActiveSec=1\nAccuracySec=1\n",
     "dump.service": "[Unit]\nOnSuccess=upload.service\n[Service]\nType=oneshot\nExecStart=true\n",
-    "dump.timer": "[Timer]\nOnActiveSec=1\nAccuracySec=1\n",
+    "dump.timer": "[Timer]\nOnCalendar=yearly\n",
     "web.service": "[Unit]\nWants=wanted.service wanted-pam.service\n"
     "[Service]\nExecStart=/usr/bin/python3 -m http.server -d /usr/share 8080\n",
 }
@@ -126,7 +126,7 @@ def find_daemons(lab, node):
 def assert_only_node_runs_service(lab, active):
     for node in lab.nodes:
         run_script(lab, node, "rm -f /tmp/*guarded /tmp/hourly /tmp/original /tmp/converted")
-        run_script(lab, node, "run-parts /etc/cron.hourly")
+        run_script(lab, node, "run-parts /etc/cron.hourly; systemctl start dump")
     for node in lab.nodes:
         script = "test -s /tmp/original" + " -a -s /tmp/converted" * (node == active)
         lab.wait_for(f"cron on {node}", lambda: succeeds(lab, node, script), CRON_SECONDS)  # noqa: B023
