@@ -8,12 +8,14 @@ export PYTHONDONTWRITEBYTECODE=1
 umask 022                                           # Other users need the files that are created here.
 export PATH="$PATH:/usr/local/sbin:/usr/sbin:/sbin" # apt needs these directories, and `su` leaves them out.
 python=.venv/bin/python
+print_python_if_new='import os, sys; sys.version_info < (3, 15) and sys.exit(1); print(os.path.realpath(sys.executable))'
 
 # Usage: set_up lab|test|test-all [DEBIAN_PACKAGE...]
 # Create .venv for the given purpose. As root, install the packages first.
 set_up() {
     purpose=$1
     shift
+    find_python >/dev/null
     trap give_back EXIT
     # dash runs the EXIT trap after a signal only if that signal is trapped too.
     trap 'exit 130' INT
@@ -22,13 +24,22 @@ set_up() {
         restore_proxy_variables
         install_packages "$@"
     fi
-    if ! python3 -c 'import sys; sys.exit(sys.version_info < (3, 10))'; then
-        echo "Python 3.10 or newer is required. Use Debian 12, Ubuntu 22.04 or a newer release." >&2
-        exit 2
-    fi
     make_environment "$purpose"
     # No later command writes bytecode, so without this each one would compile all modules again.
     "$python" -m compileall -q agent deploy
+}
+
+# Print the path of a Python that is new enough, or exit. sudo drops the user's PATH, where that Python may be.
+find_python() {
+    users_path=$(read_variable_of_sudo PATH)
+    for name in "$python" python3 python3.15; do
+        if PATH=${users_path:+$users_path:}$PATH "$name" -c "$print_python_if_new" 2>/dev/null; then
+            return
+        fi
+    done
+    echo "Python 3.15 or newer is required, as python3 or python3.15 in PATH. If your distribution lacks it," \
+        "install it with uv or pyenv, for example with: uv python install 3.15" >&2
+    exit 2
 }
 
 # Usage: become_root SCRIPT [ARGUMENT...]
@@ -48,11 +59,17 @@ can_use_sudo() {
     fi
 }
 
-# Export the proxy variables that sudo has removed. deploy/lab/proxy.py says why they are read from sudo's process.
-restore_proxy_variables() {
+# Usage: read_variable_of_sudo NAME
+# If sudo has started this script, print the value from before. deploy/lab/proxy.py says why it is read this way.
+read_variable_of_sudo() {
     [ "$(cat "/proc/$PPID/comm" 2>/dev/null)" = sudo ] || return 0
+    sed -zn "s/^$1=//p" "/proc/$PPID/environ" 2>/dev/null | tr -d '\0'
+}
+
+# Export the proxy variables that sudo has removed.
+restore_proxy_variables() {
     for name in http_proxy https_proxy no_proxy NO_PROXY; do
-        value=$(sed -zn "s/^$name=//p" "/proc/$PPID/environ" 2>/dev/null | tr -d '\0')
+        value=$(read_variable_of_sudo "$name")
         if [ "$value" ] && ! printenv "$name" >/dev/null; then
             export "$name=$value"
         fi
@@ -87,8 +104,9 @@ make_environment() {
         return
     fi
     echo "Creating the Python virtual environment in .venv"
-    if ! "$python" -m pip --version >/dev/null 2>&1; then
-        python3 -m venv --clear .venv
+    if ! { "$python" -c "$print_python_if_new" && "$python" -m pip --version; } >/dev/null 2>&1; then
+        base_python=$(find_python)
+        "$base_python" -m venv --clear .venv
     fi
     # Python runs this line at every start, so a later `sudo .venv/bin/python -m deploy` leaves no root-owned bytecode.
     site_packages=$("$python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')

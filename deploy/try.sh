@@ -12,13 +12,13 @@ if ! command -v apt-get >/dev/null; then
         "Run try.sh in a virtual machine with one of these systems." >&2
     exit 2
 fi
+find_python >/dev/null
 become_root deploy/try.sh
 if [ "$(id -u)" != 0 ]; then
     echo "try.sh needs root privileges to create the lab's network and nodes. Run: sudo sh deploy/try.sh" >&2
     exit 2
 fi
-set_up lab python3-venv systemd-container mmdebstrap nftables iproute2 util-linux curl \
-    openssh-client openssl
+set_up lab systemd-container mmdebstrap nftables iproute2 util-linux curl openssh-client openssl
 
 active_passive=$PWD/.venv/bin/active-passive
 # A cluster.toml of your own in the top directory is not meant for this lab.

@@ -63,6 +63,10 @@ jobs:
           path: tool
           persist-credentials: false
 
+      - uses: actions/setup-python@v7
+        with:
+          python-version-file: tool/.python-version
+
       - name: Install active-passive
         run: |
           python3 -m venv "$RUNNER_TEMP/venv"

@@ -86,7 +86,7 @@ class BlobSite:
         condition = {"etag": tag, "match_condition": MatchConditions.IfNotModified} if tag else {}
         try:
             upload_file(self.container, name, data, overwrite=tag is not None, **condition)
-        except (ResourceExistsError, ResourceModifiedError):
+        except ResourceExistsError, ResourceModifiedError:
             # The SDK repeats a request whose response was lost, so the conflict may be with our
             # own first attempt.
             current = self.read(name, len(data))

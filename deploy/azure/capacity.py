@@ -166,7 +166,7 @@ class Capacity(NamedTuple):
         """
         return bool(self.find_exceeded_quotas()) and not self.find_nodes_with_unavailable_size()
 
-    def replace_sizes(self, old_names: Collection[str], new_name: str) -> "Capacity":
+    def replace_sizes(self, old_names: Collection[str], new_name: str) -> Capacity:
         """Return a copy in which the pending nodes with one of the old VM sizes have a new one."""
         nodes = [
             replace(node, size=new_name) if node.size in old_names else node for node in self.nodes
@@ -499,7 +499,7 @@ def propose_region(cluster: AzureCluster, allowed_regions: Sequence[str] = ()) -
         plan = replace(cluster.plan, settings=replace(cluster.settings, region=region))
         try:
             capacity = fetch_capacity(replace(cluster, plan=plan, existing={}), list(plan.nodes))
-        except (HttpResponseError, CommandError):
+        except HttpResponseError, CommandError:
             continue  # A policy may list names such as `europe`, or the region may lack the image.
         if not capacity.find_nodes_with_unavailable_size() and not capacity.find_exceeded_quotas():
             return Proposal(["--region", region])

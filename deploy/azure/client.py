@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from uuid import uuid4
 
 import requests
@@ -58,8 +58,6 @@ from deploy.azure.resources import (
     get_provisioning_state,
 )
 from deploy.azure.response_check import ResponseCheckPolicy, translate_decode_errors
-
-ClientT = TypeVar("ClientT")
 
 POLL_INTERVAL_SECONDS = 1.0
 """The interval for polling a long-running operation, unless Azure sends Retry-After."""
@@ -131,7 +129,7 @@ class VmSize(NamedTuple):
     has_local_disk: bool
     is_confidential: bool  # Such a size needs a special image and the security type ConfidentialVM.
 
-    def is_smaller_than(self, other: "VmSize") -> bool:
+    def is_smaller_than(self, other: VmSize) -> bool:
         """Return whether this VM size has fewer cores or less memory than the other."""
         return self.cores < other.cores or self.memory_gib < other.memory_gib
 
@@ -244,7 +242,9 @@ class AzureClient:
             ),
         }
 
-    def create_sdk_client(self, client_class: Callable[..., ClientT], **options: str) -> ClientT:
+    def create_sdk_client[ClientT](
+        self, client_class: Callable[..., ClientT], **options: str
+    ) -> ClientT:
         """Create an Azure SDK client with this project's timeouts and HTTP pipeline.
 
         Clients cannot share policy objects, because the SDK links each policy to the next.

@@ -193,7 +193,7 @@ def decode_token_claims(token: AccessToken) -> dict[str, Any]:
         payload = token.token.split(".")[1]
         padding = "=" * (-len(payload) % 4)
         claims = json.loads(base64.urlsafe_b64decode(payload + padding))
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return {}
     return claims if isinstance(claims, dict) else {}
 

@@ -57,20 +57,25 @@ def is_object_list(value: object) -> bool:
     return isinstance(value, list) and bool(value) and isinstance(value[0], Mapping)
 
 
+def merge_objects(desired: Mapping[str, Any], actual: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the actual JSON object overlaid with the desired one, as `merge_desired` describes."""
+    superseded_keys = {SYNONYM_KEYS[key] for key in desired if key in SYNONYM_KEYS}
+    preserved = {key: value for key, value in actual.items() if key not in superseded_keys}
+    merged = {key: merge_desired(value, actual.get(key)) for key, value in desired.items()}
+    if ADDRESS_PREFIXES_KEY in merged:
+        actual_prefixes = actual.get(ADDRESS_PREFIXES_KEY) or []
+        prefixes = [*merged[ADDRESS_PREFIXES_KEY], *actual_prefixes]
+        merged[ADDRESS_PREFIXES_KEY] = list(dict.fromkeys(prefixes))
+    return {**preserved, **merged}
+
+
 def merge_desired(desired: Any, actual: Any) -> Any:
     """Return the actual JSON value overlaid recursively with the desired one.
 
     Extra fields and list items are preserved, except for obsolete rules that this tool created.
     """
     if isinstance(desired, Mapping) and isinstance(actual, Mapping):
-        superseded_keys = {SYNONYM_KEYS[key] for key in desired if key in SYNONYM_KEYS}
-        preserved = {key: value for key, value in actual.items() if key not in superseded_keys}
-        merged = {key: merge_desired(value, actual.get(key)) for key, value in desired.items()}
-        if ADDRESS_PREFIXES_KEY in merged:
-            actual_prefixes = actual.get(ADDRESS_PREFIXES_KEY) or []
-            prefixes = [*merged[ADDRESS_PREFIXES_KEY], *actual_prefixes]
-            merged[ADDRESS_PREFIXES_KEY] = list(dict.fromkeys(prefixes))
-        return {**preserved, **merged}
+        return merge_objects(desired, actual)
     if is_object_list(desired):
         managed_items = [*desired, *find_obsolete_rules(desired, actual)]
         managed_keys = {get_item_key(item) for item in managed_items}

@@ -50,7 +50,7 @@ def parse_error_body(error: Exception) -> Mapping[str, Any]:
     try:
         body = json.loads(error.response.text())  # type: ignore[attr-defined]
         error_body = body.get("error") or convert_status_to_error(body)
-    except (AttributeError, TypeError, ValueError, AzureError):
+    except AttributeError, TypeError, ValueError, AzureError:
         return {}
     if isinstance(error_body, Mapping) and "message" in error_body:
         return error_body

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import StrEnum
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -28,7 +28,7 @@ from deploy.azure.client import (
     retry_transient_errors,
 )
 from deploy.azure.closed_storage import explain_closed_storage
-from deploy.azure.diff import describe_differences, merge_desired
+from deploy.azure.diff import describe_differences, merge_desired, merge_objects
 from deploy.azure.error_hints import expand_hint_commands
 from deploy.azure.error_text import get_error_code
 from deploy.azure.inventory import (
@@ -80,7 +80,7 @@ ROLE_WAIT = "wait for the storage role"
 """The key in `StepTracker.durations` for the part of the uploads that was spent on this wait."""
 
 
-class Action(str, Enum):
+class Action(StrEnum):
     """The kinds of change that `azure up` can make in a step. `azure plan` prints the values."""
 
     ADOPT = "adopt"  # An empty resource group that already exists becomes the cluster's.
@@ -408,18 +408,16 @@ def put_resources(
 
 def build_request_body(cluster: AzureCluster, resource: Resource) -> Body:
     """Return the body of the PUT request that creates or updates an Azure resource."""
-    body: Body
     actual = cluster.existing.get(resource.key)
     if actual:
-        body = merge_desired(get_updatable_body(resource, actual), actual)
-        return body
-    body = merge_desired(resource.create_only_body, resource.body)
+        return merge_objects(get_updatable_body(resource, actual), actual)
+    body = merge_objects(resource.create_only_body, resource.body)
     if resource.kind in ("storage account", "virtual machine"):
         cluster_key = cluster.state_dir.ensure_key()
         validate_group_key(cluster, cluster_key)
         if resource.kind == "virtual machine":
             user_data = cluster.render_user_data(resource.name, cluster_key)
-            body = merge_desired(build_custom_data(user_data), body)
+            body = merge_objects(build_custom_data(user_data), body)
             body |= cluster.purchase_body
     return body
 

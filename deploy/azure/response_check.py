@@ -43,7 +43,7 @@ def is_json_of_type(data: bytes, expected_type: type) -> bool:
     """Return whether the data is valid JSON whose top-level value has the expected type."""
     try:
         return isinstance(json.loads(data), expected_type)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
 
 

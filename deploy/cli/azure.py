@@ -1,6 +1,7 @@
 """Define the `azure` command group. `deploy.operations.azure.workflows` implements its commands."""
 
 import json
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -8,7 +9,7 @@ import click
 
 from deploy import CommandError
 from deploy.azure.az_cli import get_default_subscription
-from deploy.cli.options import PATH_TYPE, CommandT, all_setting_options, no_wait_option
+from deploy.cli.options import PATH_TYPE, all_setting_options, no_wait_option
 from deploy.cluster.settings import Settings, load_settings
 from deploy.display.console import create_plain_console
 from deploy.operations.azure.lazy_import import import_azure_operations
@@ -21,7 +22,7 @@ EXIT_CHANGES_PENDING = 3
 """The exit code of `azure plan` if there is something to do. Errors exit with 2."""
 
 
-def azure_target_options(command: CommandT) -> CommandT:
+def azure_target_options[CommandT: Callable[..., Any]](command: CommandT) -> CommandT:
     """Add the options that select the Azure cloud and subscription to a command."""
     for option in (
         click.option(

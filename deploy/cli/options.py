@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -11,7 +11,6 @@ from agent.config.settings import format_setting_value
 from deploy.cluster.settings import SETTING_FIELDS, SETTINGS_FILE
 from deploy.util.files import expand_user_path
 
-CommandT = TypeVar("CommandT", bound=Callable[..., Any])
 CommandFunction = Callable[..., None]
 
 SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
@@ -44,7 +43,7 @@ PATH_TYPE = make_argument_type("path", parse_path)
 DURATION_TYPE = make_argument_type("duration", parse_duration)
 
 
-def all_setting_options(command: CommandT) -> CommandT:
+def all_setting_options[CommandT: Callable[..., Any]](command: CommandT) -> CommandT:
     """Add `--config` and one option per cluster setting to a command."""
     add_settings = setting_options(*SETTING_FIELDS)
     add_config = click.option(
@@ -53,7 +52,7 @@ def all_setting_options(command: CommandT) -> CommandT:
     return add_config(add_settings(command))
 
 
-def setting_options(*names: str) -> Callable[[CommandT], CommandT]:
+def setting_options[CommandT: Callable[..., Any]](*names: str) -> Callable[[CommandT], CommandT]:
     """Return a decorator that adds one option for each named cluster setting to a command."""
 
     def add_options(command: CommandT) -> CommandT:
@@ -64,7 +63,7 @@ def setting_options(*names: str) -> Callable[[CommandT], CommandT]:
     return add_options
 
 
-def make_setting_option(name: str) -> Callable[[CommandT], CommandT]:
+def make_setting_option[CommandT: Callable[..., Any]](name: str) -> Callable[[CommandT], CommandT]:
     """Return the click option for a cluster setting. Its value is None or () if it is omitted."""
     field = SETTING_FIELDS[name]
     is_list = isinstance(field.default, tuple)

@@ -96,7 +96,7 @@ def is_json_object(text: str) -> bool:
     """Return whether a file is a JSON object, in which a line ending is never part of a value."""
     try:
         return isinstance(json.loads(text), dict)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
 
 

@@ -1,13 +1,11 @@
 """Explains the mistakes that pasted text and Windows paths cause in a settings file."""
 
 import re
+import tomllib
 import unicodedata
 from pathlib import Path
 
 from deploy import CommandError
-
-POSITION_PATTERN = re.compile(r" \(at (?:line (\d+), column (\d+)|end of document)\)$")
-"""Matches the end of tomllib's messages. Before Python 3.14, its errors have no other position."""
 
 BACKSLASH_IN_STRING_PATTERN = re.compile(r'"[^"]*\\')
 UNUSUAL_CHARACTER_PATTERN = re.compile(r"[^\t -_a-~]")  # This includes the backtick.
@@ -21,12 +19,11 @@ BACKSLASH_ADVICE = (
 
 def describe_syntax_error(path: Path, text: str, error: Exception) -> str:
     """Return the message for a TOML error, with the faulty line and its likely cause."""
-    position = POSITION_PATTERN.search(str(error))
-    if not position:
+    if not isinstance(error, tomllib.TOMLDecodeError):
         return f"{path} is not valid TOML: {error}."
-    problem = str(error)[: position.start()]
-    if position[1]:
-        number, column = int(position[1]), int(position[2])
+    problem = error.msg
+    if error.pos < len(error.doc):
+        number, column = error.lineno, error.colno
         line = text.split("\n")[number - 1]
     else:
         *earlier_lines, line = text.rstrip("\n").split("\n")

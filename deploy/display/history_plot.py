@@ -2,7 +2,7 @@
 
 import io
 from collections.abc import Iterator
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from itertools import zip_longest
 from typing import Any, NamedTuple
 
@@ -66,9 +66,9 @@ def render_timeline(
         axes.set_ylim(len(rows) - 0.5, -0.5)
         plot_start = max(since, changes[0].at) if changes else since
         axes.set_xlim(to_utc_datetime(plot_start), to_utc_datetime(now))
-        locator = AutoDateLocator(tz=timezone.utc)
+        locator = AutoDateLocator(tz=UTC)
         axes.xaxis.set_major_locator(locator)
-        axes.xaxis.set_major_formatter(ConciseDateFormatter(locator, tz=timezone.utc))
+        axes.xaxis.set_major_formatter(ConciseDateFormatter(locator, tz=UTC))
         axes.set_title("Active node (UTC)", loc="left")
         axes.grid(axis="x", alpha=0.3)
         axes.spines[["top", "right"]].set_visible(False)
@@ -93,4 +93,4 @@ def mark_outages(axes: Any, outages: list[ActiveInterval], row: int) -> None:
 
 def to_utc_datetime(seconds: float) -> datetime:
     """Convert a Unix time to a datetime in UTC."""
-    return datetime.fromtimestamp(seconds, timezone.utc)
+    return datetime.fromtimestamp(seconds, UTC)

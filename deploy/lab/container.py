@@ -142,7 +142,7 @@ def _is_namespace_init(pid: int) -> bool:
     """Return whether the process is PID 1 of a PID namespace directly below the host's."""
     try:
         status = Path(f"/proc/{pid}/status").read_text(encoding="utf-8")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False  # The process has exited.
     # The NSpid line lists the process's PID in each namespace, from the outermost inwards.
     nspid_line = next(line for line in status.splitlines() if line.startswith("NSpid:"))

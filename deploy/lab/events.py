@@ -71,7 +71,7 @@ def parse_start_requests(content: bytes) -> list[str] | None:
     """Return the event IDs that a POST body approves, or None if the body is malformed."""
     try:
         ids = [request["EventId"] for request in json.loads(content)["StartRequests"]]
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
     return ids if ids and all(isinstance(event_id, str) for event_id in ids) else None
 

@@ -216,7 +216,7 @@ def sign_data(key: Path, data: bytes) -> bytes:
         return message_file.with_name("release.json.sig").read_bytes()
 
 
-def explain_signing_failure(key: Path, result: "subprocess.CompletedProcess[bytes]") -> str:
+def explain_signing_failure(key: Path, result: subprocess.CompletedProcess[bytes]) -> str:
     """Explain why `ssh-keygen -Y sign` failed, with a suggested fix for the known causes."""
     error = get_last_output_line(result)
     private_key = key.with_suffix("") if key.suffix == ".pub" else key
@@ -266,7 +266,7 @@ def validate_ssh_keygen() -> None:
 
 def run_ssh_keygen(
     *args: str, data: bytes | None = None, timeout_seconds: float = TOOL_TIMEOUT_SECONDS
-) -> "subprocess.CompletedProcess[bytes]":
+) -> subprocess.CompletedProcess[bytes]:
     """Run ssh-keygen, and raise `CommandError` if it is missing, is too old or times out.
 
     Without `data` it inherits standard input, so that it can prompt the user.
@@ -294,7 +294,7 @@ def run_ssh_keygen(
     return result
 
 
-def get_last_output_line(result: "subprocess.CompletedProcess[bytes]") -> str:
+def get_last_output_line(result: subprocess.CompletedProcess[bytes]) -> str:
     """Return the last line of a process's stderr, or else stdout, for use in an error message."""
     lines = (result.stderr or result.stdout).decode("utf-8", "replace").strip().splitlines()
     if not lines:
@@ -397,7 +397,7 @@ def feed_pipe(data: bytes) -> Iterator[int]:
 
 def run_openssl_enc(
     direction: str, key_file: Path, data: bytes, *extra_args: str
-) -> "subprocess.CompletedProcess[bytes]":
+) -> subprocess.CompletedProcess[bytes]:
     """Run `openssl enc` on the data to encrypt it (direction "-e") or decrypt it ("-d").
 
     Raise `CommandError` if openssl is missing or too old.

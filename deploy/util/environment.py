@@ -102,12 +102,14 @@ def format_install_hint(extra: str = "") -> str:
 
 def format_venv_steps(target: str) -> str:
     """Return the commands that install a pip target into a new virtual environment."""
+    version = "{}.{}".format(*sys.version_info)  # The system's default Python may be too old.
     if sys.platform == "win32":
-        # Older Pythons misread the path of an editable installation if it is not ASCII.
         command = rf".venv\Scripts\python -m pip install {quote_argument(target)}"
-        return rf"`py -m venv .venv` and `{command}`, then use .venv\Scripts\{COMMAND_NAME}"
+        return (
+            rf"`py -{version} -m venv .venv` and `{command}`, then use .venv\Scripts\{COMMAND_NAME}"
+        )
     command = f".venv/bin/python -m pip install -e {quote_argument(target)}"
-    return f"`python3 -m venv .venv` and `{command}`, then use .venv/bin/{COMMAND_NAME}"
+    return f"`python{version} -m venv .venv` and `{command}`, then use .venv/bin/{COMMAND_NAME}"
 
 
 def list_requirements(extra: str) -> Iterator[str]:

@@ -137,7 +137,7 @@ def hold_file_lock(file: Path, busy_message: str) -> Iterator[None]:
     try:
         try:
             lock_descriptor(descriptor)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             raise CommandError(busy_message) from None
         except OSError as error:
             error.filename = str(file)  # A "locks not supported" error carries no file name.

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import StrEnum
 from typing import Annotated, Any, NamedTuple
 
 import pytest
@@ -18,7 +18,7 @@ from agent.util.json_codec import (
 )
 
 
-class Color(str, Enum):
+class Color(StrEnum):
     RED = "red"
     NONE = ""
 

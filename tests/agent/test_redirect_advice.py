@@ -4,12 +4,12 @@ tests/lab/test_ordinary_packages.py runs the advised command against a real prox
 """
 
 import shlex
+import tomllib
 from pathlib import Path
 
 import pytest
 
 from agent.installer.units import CHECK_TEXT_PATH
-from deploy.cluster.settings import tomllib
 from tests.agent.support.fake_systemd import write_program
 from tests.support.http_server import Page, open_web_servers
 

@@ -38,10 +38,10 @@ echo apt-get "$@"
 """
 
 
-def run_script(*command, **variables):
+def run_script(*command, cwd=CHECKOUT, **variables):
     environment = os.environ | variables
     return subprocess.run(
-        command, cwd=CHECKOUT, env=environment, capture_output=True, text=True, check=False
+        command, cwd=cwd, env=environment, capture_output=True, text=True, check=False
     )
 
 
@@ -128,13 +128,15 @@ def run_as_user_with_programs(script, directory, programs):
     scripts = dict.fromkeys(programs, "exit 0")
     scripts["id"] = "echo 1000"
     scripts["sudo"] = 'echo sudo "$@"; case $* in *true) exit 0 ;; esac; exit 77'
-    scripts["python3"] = "case $* in *ensurepip*) exit 0 ;; esac; echo python; exit 1"
+    scripts["python3"] = "exit 1"
     for name, text in scripts.items():
         (directory / name).write_text(f"#!/bin/sh\n{text}\n")
         (directory / name).chmod(0o755)
     for name in ("dirname", "echo", "xargs"):
         (directory / name).symlink_to(shutil.which(name))
-    return run_script("/bin/sh", script, PATH=str(directory))
+    for name in ("deploy", "tests"):  # This checkout has no .venv.
+        (directory / name).symlink_to(CHECKOUT / name)
+    return run_script("/bin/sh", script, cwd=directory, PATH=str(directory))
 
 
 def test_try_script_says_what_it_needs_before_it_asks_for_sudo(tmp_path):
@@ -145,7 +147,30 @@ def test_try_script_says_what_it_needs_before_it_asks_for_sudo(tmp_path):
 
 def test_quick_tests_call_no_sudo_for_optional_packages(tmp_path):
     programs = ["apt-get", "ssh-keygen", "openssl"]
-    assert run_as_user_with_programs("tests/run.sh", tmp_path, programs).stdout == "python\n"
+    result = run_as_user_with_programs("tests/run.sh", tmp_path, programs)
+    assert result.stdout == ""
+    assert_names(result.stderr, "Python 3.15")
+
+
+def test_try_script_refuses_an_old_python_before_it_asks_for_sudo(tmp_path):
+    result = run_as_user_with_programs("deploy/try.sh", tmp_path, ["apt-get"])
+    assert (result.returncode, result.stdout) == (2, "")
+    assert_names(result.stderr, "Python 3.15", "uv python install")
+
+
+def test_python_in_the_users_path_is_found_despite_sudo(fake_program, tmp_path):
+    fake_program("python3", "exit 1")
+    fake_program("python3.15", "echo own-python")
+    fake_program("sudo", 'env -i PATH=/usr/bin:/bin "$@"; exit $?')
+    script = f". '{CHECKOUT}/deploy/setup.sh'; find_python"
+    assert run_script("sudo", "sh", "-euc", script, cwd=tmp_path).stdout == "own-python\n"
+
+
+def test_command_names_the_remedy_if_its_python_is_too_old():
+    program = "import sys; sys.version_info = (3, 14); import deploy.__main__"
+    result = run_script(sys.executable, "-c", program)
+    assert result.returncode == 2
+    assert_names(result.stderr, "Python 3.15", "docs/computers.md")
 
 
 def test_quick_tests_call_sudo_only_to_install_what_they_need(tmp_path):

@@ -3,13 +3,13 @@
 import re
 import shutil
 import subprocess
+import tomllib
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 from deploy import CommandError
-from deploy.cluster.settings import tomllib
 from deploy.operations.project.init import EXAMPLES_DIR, NewFile, create_new_files, list_examples
 from deploy.root_command import root_command
 from deploy.util.checkout import CHECKOUT_DIR

@@ -42,7 +42,7 @@ def test_subprocesses_get_default_signals_umask_and_locale():
     assert int(fields["SigIgn"], 16) == 0
     assert int(fields["SigBlk"], 16) == 0
     assert fields["Umask"] == "0022"
-    assert locale.getpreferredencoding(do_setlocale=False) == "UTF-8"
+    assert locale.getencoding() == "UTF-8"
     known = {"COLUMNS", "FORCE_COLOR", "LC_ALL", "AZURE_SUBSCRIPTION_ID", "XDG_STATE_HOME"}
     assert not known & set(os.environ)
     assert os.environ["no_proxy"].startswith("localhost,127.0.0.0/8")

@@ -4,11 +4,11 @@ No test boots that version, so the units are compared with the settings that it 
 """
 
 import re
+import tomllib
 from pathlib import Path
 
 import pytest
 
-from deploy.cluster.settings import tomllib
 from tests.docs.support.documents import DOCS_DIR, read_document
 
 # Look a setting up in the manual pages of systemd 249 before you add it.

@@ -1,11 +1,11 @@
 """Check that the README's cluster.toml works as it stands."""
 
 import re
+import tomllib
 from pathlib import Path
 
 from click.testing import CliRunner
 
-from deploy.cluster.settings import tomllib
 from deploy.root_command import root_command
 from tests.docs.support.documents import read_document
 

@@ -112,7 +112,7 @@ def is_importable(dotted_name):
     """Return whether a dotted name refers to a module or to something that a module defines."""
     try:
         pkgutil.resolve_name(dotted_name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return False
     return True
 

@@ -2,10 +2,10 @@
 
 import re
 import textwrap
+import tomllib
 
 import pytest
 
-from deploy.cluster.settings import tomllib
 from deploy.operations.project.init import STARTER_SETTINGS
 from tests.docs.support.documents import DOCUMENT_NAMES, read_document
 

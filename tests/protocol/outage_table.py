@@ -28,7 +28,7 @@ def format_outage(seconds):
 
 
 def format_row(values, figure, widths):
-    return "  ".join([*map(str.ljust, values, widths), figure.rjust(len("outage"))])
+    return "  ".join([*map(str.ljust, values, widths, strict=False), figure.rjust(len("outage"))])
 
 
 def write_outage_table(outages):

@@ -2,7 +2,7 @@
 
 import json
 from dataclasses import replace
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 from agent import __version__
 from agent.reporting.legacy_status import build_warning_entries
@@ -65,7 +65,7 @@ def make_raw_status_page(node, role, *, age_seconds=3, clock_seconds=0, **docume
     """Return a handler for a `status.json` with any content, to test what its readers tolerate."""
 
     def page(_):
-        now = datetime.now(timezone.utc) + timedelta(seconds=clock_seconds - age_seconds)
+        now = datetime.now(UTC) + timedelta(seconds=clock_seconds - age_seconds)
         at = now.isoformat(timespec="milliseconds").replace("+00:00", "Z")
         output = {"node": node, "role": role, "reason": f"because {node}", "at": at} | document
         return Page(json.dumps(output), clock_seconds=clock_seconds)

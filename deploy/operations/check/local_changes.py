@@ -59,7 +59,7 @@ class EtcSnapshot(NamedTuple):
         """Return whether a path is on the shared disk, given that this is the active node."""
         return any(map(PurePosixPath(name).is_relative_to, self.mount_points))
 
-    def has_same_versions(self, other: "EtcSnapshot") -> bool:
+    def has_same_versions(self, other: EtcSnapshot) -> bool:
         """Return whether the packages that both nodes have are at the same versions."""
         common = self.versions.keys() & other.versions.keys()
         return all(self.versions[package] == other.versions[package] for package in common)

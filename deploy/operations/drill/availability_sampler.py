@@ -95,7 +95,7 @@ class AvailabilitySampler:
         self._pool = ThreadPoolExecutor(max_workers=len(self._targets) * workers_per_target)
         self._thread = threading.Thread(target=self._run, daemon=True)
 
-    def __enter__(self) -> "AvailabilitySampler":
+    def __enter__(self) -> AvailabilitySampler:
         """Start probing in a background thread."""
         self._thread.start()
         return self

@@ -9,7 +9,7 @@ import tempfile
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from enum import Enum
+from enum import StrEnum
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -54,7 +54,7 @@ UNFINISHED_REPLACEMENT_WARNING = (
 )
 
 
-class NodeMilestone(str, Enum):
+class NodeMilestone(StrEnum):
     """What a majority of the nodes must have achieved before the replacement may go on."""
 
     REACHED = "can be reached"

@@ -11,7 +11,7 @@ import time
 from collections import deque
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import chain, zip_longest
 from threading import Thread
@@ -254,7 +254,7 @@ def read_past_entries(
 
 def read_journals(
     access: NodeAccess, queries: Mapping[str, JournalQuery], *, may_prompt: bool = True
-) -> Generator[list[JournalEntry | JournalEnd], None, None]:
+) -> Generator[list[JournalEntry | JournalEnd]]:
     """Run `journalctl` on several nodes, and yield their output in batches until all have ended."""
     events: queue.SimpleQueue[JournalEntry | JournalEnd] = queue.SimpleQueue()
     # Several ssh processes cannot share the terminal for their questions.
@@ -297,9 +297,9 @@ def read_journals(
 def forward_entries(
     access: NodeAccess,
     name: str,
-    process: "subprocess.Popen[bytes]",
+    process: subprocess.Popen[bytes],
     errors: IO[bytes],
-    events: "queue.SimpleQueue[JournalEntry | JournalEnd]",
+    events: queue.SimpleQueue[JournalEntry | JournalEnd],
 ) -> None:
     """Put each entry that a process prints into a queue, followed by a `JournalEnd`."""
     with process:
@@ -332,7 +332,7 @@ def parse_entry(node: str, line: bytes) -> JournalEntry:
     if source == SETUP_UNIT and SETUP_FAILURE_PATTERN.match(str(message)):
         failed_unit = SETUP_UNIT
     return JournalEntry(
-        datetime.fromtimestamp(int(fields["__REALTIME_TIMESTAMP"]) / 1e6, timezone.utc),
+        datetime.fromtimestamp(int(fields["__REALTIME_TIMESTAMP"]) / 1e6, UTC),
         node,
         str(source),
         str(message),

@@ -123,7 +123,7 @@ class RoleHistory:
     fetch_errors: Annotated[dict[str, str], "unasked"]  # Why a node's log is missing, by node.
     outages: Annotated[tuple[RecordedOutage, ...], "outages"] = ()
 
-    def filter_since(self, since: float) -> "RoleHistory":
+    def filter_since(self, since: float) -> RoleHistory:
         """Return a copy without what happened before the Unix time `since`."""
         changes = tuple(change for change in self.role_changes if change.at >= since)
         events = tuple(event for event in self.events if parse_timestamp(event["at"]) >= since)

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import replace
-from enum import Enum
+from enum import StrEnum
 from http import HTTPStatus
 from typing import Annotated, NamedTuple
 from urllib.parse import urlsplit
@@ -40,7 +40,7 @@ MIN_SETTLING_SECONDS = 10.0
 SETTLING_CYCLES = 3
 
 
-class Verdict(str, Enum):
+class Verdict(StrEnum):
     """The overall state of the cluster, as a client sees it."""
 
     SERVED = "served"  # Exactly one node is active, and clients reach it.
@@ -90,7 +90,7 @@ class ClusterView(NamedTuple):
         start_seconds = max((node.start_seconds or 0 for node in self.nodes), default=0)
         return MAX_STOP_SECONDS + start_seconds if start_seconds else 0
 
-    def omit_nodes(self, names: Collection[str]) -> "ClusterView":
+    def omit_nodes(self, names: Collection[str]) -> ClusterView:
         """Return the view without the named nodes."""
         return self._replace(nodes=tuple(node for node in self.nodes if node.node not in names))
 
@@ -191,8 +191,7 @@ def parse_haproxy_stats(stats: FetchResult) -> dict[str, str]:
     """
     if stats.status_code != HTTPStatus.OK:
         return {}
-    body = stats.body.replace(b"\0", b"?")  # The `csv` of Python 3.10 refuses a NUL.
-    lines = body.decode("utf-8", "replace").removeprefix("# ").splitlines()
+    lines = stats.body.decode("utf-8", "replace").removeprefix("# ").splitlines()
     return {
         row["svname"]: _format_backend_health(row)
         for row in csv.DictReader(lines)

@@ -97,7 +97,7 @@ class Systemd:
         while True:
             try:
                 connection = self.listener.accept()
-            except (OSError, EOFError):
+            except OSError, EOFError:
                 return
             with connection, suppress(OSError, EOFError):
                 argv = connection.recv()

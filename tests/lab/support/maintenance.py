@@ -3,7 +3,7 @@
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 from deploy.lab import rootfs
 from deploy.lab.mounts import unmount_and_remove
@@ -39,9 +39,7 @@ def run_on_nodes(cluster, script, *names):
 
 def cycle_daylight_saving(cluster):
     """Start daylight saving time and end it soon after, so that one local hour repeats."""
-    begins, ends = (
-        datetime.fromtimestamp(time.time() + s, timezone.utc) for s in DST_CHANGE_DELAYS_SECONDS
-    )
+    begins, ends = (datetime.fromtimestamp(time.time() + s, UTC) for s in DST_CHANGE_DELAYS_SECONDS)
     zone = ZONE_TEMPLATE.format(begins=begins, ends=ends)
     compile_zone = f"printf '%s' '{zone}' | zic -d /root/zone -; mv /root/zone/Year /etc/localtime"
     run_on_nodes(cluster, compile_zone)

@@ -88,7 +88,7 @@ def sample_probe(target, address, port=80):
         connection.request("GET", "/probe.html")
         response = connection.getresponse()
         match = ACTIVE_NODE.search(response.read(1000).decode(errors="replace"))
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return Sample(target, started_at, time.time(), None)
     finally:
         connection.close()

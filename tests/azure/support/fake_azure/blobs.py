@@ -216,7 +216,7 @@ def render_blob_list(account, container, files):
 
 def build_storage_error(status, code, message):
     """Build an error response. As on Azure, each has a new request ID and time."""
-    now = datetime.datetime.now(datetime.timezone.utc).isoformat()
+    now = datetime.datetime.now(datetime.UTC).isoformat()
     message = f"{message}\nRequestId:{uuid.uuid4()}\nTime:{now}"
     headers = {"x-ms-error-code": code, "Content-Type": "application/xml"}
     return Response(status, ERROR.format(code, message).encode(), headers)

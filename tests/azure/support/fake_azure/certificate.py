@@ -13,7 +13,7 @@ def make_certificate(folder, address="127.0.0.1", days=1):
     """Write a self-signed certificate that expires in `days`; return its path and its key's."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "fake Azure")])
-    now = datetime.datetime.now(datetime.timezone.utc)
+    now = datetime.datetime.now(datetime.UTC)
     alternative_name = x509.IPAddress(ipaddress.ip_address(address))
     public = key.public_key()
     certificate = (

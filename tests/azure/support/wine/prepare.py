@@ -10,15 +10,15 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import tomllib
 from pathlib import Path
 
-from deploy.cluster.settings import tomllib
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.support.tool_cache import TOOL_CACHE_DIR
 
 DOWNLOAD_DIR = TOOL_CACHE_DIR / "windows"
 DOWNLOAD_SECONDS = 900
-PYTHON_VERSION = "3.11"  # Later versions call functions that Wine 8 lacks.
+PYTHON_VERSION = "3.15"
 EXTRA_REQUIREMENTS = (
     "colorama",  # Click needs this on Windows, but pip evaluates that condition for Linux.
     "cryptography==42.0.5",  # Later builds need a library that Wine 8 lacks.
