@@ -8,6 +8,7 @@ the caller's arguments, environment, directory, umask and standard streams, and 
 exit code. This file may serve a released version, so it imports nothing else of the tests.
 """
 
+import contextlib
 import gc
 import importlib
 import marshal
@@ -17,6 +18,7 @@ import select
 import signal
 import socket
 import sys
+import threading
 
 STANDARD_STREAMS = (0, 1, 2)
 
@@ -75,11 +77,17 @@ def take_over_from_caller(connection):
 
 def report_exit_code(connection, pid):
     """Wait for a command, and send its exit code. Kill the command if its caller ends first."""
-    if connection in select.select([connection, os.pidfd_open(pid)], [], [])[0]:
+
+    def kill_when_caller_ends():
+        select.select([connection], [], [])
         os.kill(pid, signal.SIGKILL)
-        return
-    _, status = os.waitpid(pid, 0)
-    connection.sendall(str(os.waitstatus_to_exitcode(status)).encode())
+
+    # Portable builds of Python lack `os.pidfd_open`, with which one `select` could await both.
+    threading.Thread(target=kill_when_caller_ends, daemon=True).start()
+    result = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)  # The PID stays valid for the kill.
+    exit_code = result.si_status if result.si_code == os.CLD_EXITED else -result.si_status
+    with contextlib.suppress(BrokenPipeError):
+        connection.sendall(str(exit_code).encode())
 
 
 def serve(address, modules):

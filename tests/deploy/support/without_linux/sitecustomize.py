@@ -71,6 +71,7 @@ def become_windows() -> None:
         if name.partition(".")[0] in LINUX_ONLY_MODULES:
             del sys.modules[name]
     sys.meta_path.insert(0, NotOnWindows())
+    shutil.os = types.SimpleNamespace(**vars(os))  # It has already chosen Linux's `rmtree`.
     for module, names in LINUX_ONLY_NAMES.items():
         for name in names.split():
             vars(module).pop(name, None)
