@@ -19,10 +19,8 @@ from tests.support.tool_cache import TOOL_CACHE_DIR
 DOWNLOAD_DIR = TOOL_CACHE_DIR / "windows"
 DOWNLOAD_SECONDS = 900
 PYTHON_VERSION = "3.15"
-EXTRA_REQUIREMENTS = (
-    "colorama",  # Click needs this on Windows, but pip evaluates that condition for Linux.
-    "cryptography==42.0.5",  # Later builds need a library that Wine 8 lacks.
-)
+# Click needs this on Windows, but pip evaluates that condition for Linux.
+EXTRA_REQUIREMENTS = ("colorama",)
 
 
 def download_python(directory, cache):
