@@ -6,8 +6,11 @@ That one is kept in a file, so that the next attempt can finish the comparison a
 """
 
 import contextlib
+import functools
+import grp
 import json
 import os
+import pwd
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -41,6 +44,16 @@ def walk_directory(directory: Path) -> Iterator[Path]:
         yield from (Path(parent, name) for name in directory_names + file_names)
 
 
+def name_owner(owner: str) -> str:
+    """Return the names for an owner such as "0:0". An ID without an account stays a number."""
+    user, _, group = owner.partition(":")
+    with contextlib.suppress(KeyError):
+        user = pwd.getpwuid(int(user)).pw_name
+    with contextlib.suppress(KeyError):
+        group = grp.getgrgid(int(group)).gr_name
+    return f"{user}:{group}"
+
+
 def take_snapshot(directory: Path) -> Snapshot | None:
     """Return the checksum, owner and mode of each path in a directory, or None on a timeout.
 
@@ -49,11 +62,14 @@ def take_snapshot(directory: Path) -> Snapshot | None:
     """
     deadline = time.monotonic() + MAX_SNAPSHOT_SECONDS
     snapshot = {}
+    get_owner_name = functools.cache(name_owner)
     for path in walk_directory(directory):
         if time.monotonic() > deadline:
             print(f"{directory} is too large to check for changes that the disk hides.", flush=True)
             return None
-        snapshot[str(path)] = read_file_state(path)
+        state = snapshot[str(path)] = read_file_state(path)
+        if state:
+            state["owner_name"] = get_owner_name(state["owner"])
     return snapshot
 
 
@@ -74,6 +90,10 @@ def add_snapshot_differences(
             continue
         for name in FILE_PROPERTIES:
             earlier = changes.pop((path, name), None)
+            # The installer gives accounts new IDs, which leaves each file with the same owner.
+            has_same_owner = old_state.get("owner_name", "") == new_state.get("owner_name")
+            if name == "owner" and has_same_owner and not earlier:
+                continue
             original_value = earlier.original if earlier else old_state.get(name, "")
             new_value = new_state.get(name, "")
             if new_value != original_value:

@@ -207,3 +207,11 @@ def test_only_the_active_node_warns_and_it_names_a_few_files(world):
     assert [each["code"] for each in world.read_status()["warnings"]] == ["setup_changes_hidden"]
     world.take_offline(*world.peers)
     assert run_until_warning_changes(world, warning)["warning"] == ""
+
+
+@pytest.mark.parametrize(("new_name", "changes"), [("mysql:mysql", []), ("shop:shop", ["owner"])])
+def test_new_id_of_the_same_owner_is_no_change(new_name, changes):
+    before = {"/data/a": {"owner": "104:104", "owner_name": "mysql:mysql"}}
+    after = {"/data/a": {"owner": "544:544", "owner_name": new_name}}
+    found = snapshots.add_snapshot_differences([], before, after, "v2")
+    assert [change.file_property for change in found] == changes
