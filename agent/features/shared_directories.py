@@ -1,9 +1,7 @@
 """Reports the shared directories, so that `publish` can compare a new version with them."""
 
 import contextlib
-import grp
 import os
-import pwd
 import stat
 from collections import deque
 from collections.abc import Iterable, Mapping
@@ -17,6 +15,7 @@ from agent.disk.shared_directory import MountedDirectory, Ownership, SharedDirec
 from agent.protocol.state import STARTING_OR_SERVING
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
+from agent.util.account_names import name_owner
 from agent.util.background import BackgroundWorker
 from agent.util.paths import Paths
 
@@ -25,11 +24,7 @@ MAX_INSPECTED_ENTRIES = 50
 
 def describe_ownership(status: os.stat_result) -> Ownership:
     """Return the owner and the group of a file, by name if they have one, and its mode."""
-    owner, group = str(status.st_uid), str(status.st_gid)
-    with contextlib.suppress(KeyError):
-        owner = pwd.getpwuid(status.st_uid).pw_name
-    with contextlib.suppress(KeyError):
-        group = grp.getgrgid(status.st_gid).gr_name
+    owner, group = name_owner(status.st_uid, status.st_gid)
     return Ownership(owner, status.st_uid, group, stat.S_IMODE(status.st_mode))
 
 

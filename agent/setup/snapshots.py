@@ -7,10 +7,8 @@ That one is kept in a file, so that the next attempt can finish the comparison a
 
 import contextlib
 import functools
-import grp
 import json
 import os
-import pwd
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,6 +23,7 @@ from agent.setup.hidden_changes import (
     save_hidden_changes,
 )
 from agent.setup.state import SetupPaths, read_version
+from agent.util.account_names import name_owner
 from agent.util.files import read_optional_text, write_atomic
 
 MAX_SNAPSHOT_SECONDS = 30
@@ -44,16 +43,6 @@ def walk_directory(directory: Path) -> Iterator[Path]:
         yield from (Path(parent, name) for name in directory_names + file_names)
 
 
-def name_owner(owner: str) -> str:
-    """Return the names for an owner such as "0:0". An ID without an account stays a number."""
-    user, _, group = owner.partition(":")
-    with contextlib.suppress(KeyError):
-        user = pwd.getpwuid(int(user)).pw_name
-    with contextlib.suppress(KeyError):
-        group = grp.getgrgid(int(group)).gr_name
-    return f"{user}:{group}"
-
-
 def take_snapshot(directory: Path) -> Snapshot | None:
     """Return the checksum, owner and mode of each path in a directory, or None on a timeout.
 
@@ -62,14 +51,14 @@ def take_snapshot(directory: Path) -> Snapshot | None:
     """
     deadline = time.monotonic() + MAX_SNAPSHOT_SECONDS
     snapshot = {}
-    get_owner_name = functools.cache(name_owner)
+    get_names = functools.cache(name_owner)
     for path in walk_directory(directory):
         if time.monotonic() > deadline:
             print(f"{directory} is too large to check for changes that the disk hides.", flush=True)
             return None
         state = snapshot[str(path)] = read_file_state(path)
         if state:
-            state["owner_name"] = get_owner_name(state["owner"])
+            state["owner_name"] = ":".join(get_names(*map(int, state["owner"].split(":"))))
     return snapshot
 
 
