@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import math
 import os
 import re
 import stat
@@ -26,6 +27,14 @@ class ServiceProcess(NamedTuple):
     user_id: int
     cgroup_names: tuple[str, ...]  # One of these is the name of its unit.
     is_in_container: bool
+    is_oldest: bool  # A unit's later processes are its workers and helpers.
+
+
+def read_start_order(root: Path, pid: str) -> tuple[float, int]:
+    """Return a key that sorts processes by their start, with those that have exited last."""
+    # See proc(5). The start time is the 20th field after the name, which may contain anything.
+    fields = (read_optional_text(root / "proc" / pid / "stat") or "").rpartition(")")[2].split()
+    return int(fields[19]) if fields else math.inf, int(pid)
 
 
 def list_service_processes(root: Path) -> Iterator[ServiceProcess]:
@@ -37,11 +46,14 @@ def list_service_processes(root: Path) -> Iterator[ServiceProcess]:
         if set(file.parts).isdisjoint(CLUSTER_UNITS)
         for pid in (read_optional_text(file) or "").split()[:MAX_INSPECTED_PROCESSES]
     }
-    for pid, cgroup_names in members.items():
+    oldest_pids: dict[tuple[str, ...], str] = {}
+    for pid in sorted(members, key=lambda pid: read_start_order(root, pid)):
+        cgroup_names = members[pid]
         status = read_optional_text(root / "proc" / pid / "status") or ""
         if user := re.search(r"\nUid:\t\d+\t(\d+)", status):
             has_inner_pid = re.search(r"\nNSpid:\t\d+\t", status) is not None
-            yield ServiceProcess(pid, int(user[1]), cgroup_names, has_inner_pid)
+            is_oldest = oldest_pids.setdefault(cgroup_names, pid) == pid
+            yield ServiceProcess(pid, int(user[1]), cgroup_names, has_inner_pid, is_oldest)
 
 
 def list_open_files(root: Path, pid: str) -> Iterator[tuple[Path, str]]:

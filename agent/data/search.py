@@ -160,13 +160,16 @@ class DataSearch:
         self.may_root_write = has_cron_jobs or bool(root_units)
         # A job has no process most of the time. A package's server may give up root at once.
         self.does_root_write = has_cron_jobs or any(map(is_own_unit, root_units))
+        # Most servers have helpers that run as root, before or beside them. Counting those would
+        # blame the service for an operator's files whenever a search happens to meet one.
+        has_started = self.disk.locate(f"{DOCUMENT_ROOT}/probe.html").exists()
         for process in processes:
             if process.is_in_container:
                 self.examine_volumes(process.pid)
                 continue
             if process.user_id not in GENERIC_USER_IDS:
                 self.writer_ids.add(process.user_id)
-            elif confined.isdisjoint(process.cgroup_names):
+            elif has_started and process.is_oldest and confined.isdisjoint(process.cgroup_names):
                 self.may_root_write = self.does_root_write = True
             for link, target in list_open_files(self.root, process.pid):
                 with contextlib.suppress(OSError):  # The file is closed or deleted.

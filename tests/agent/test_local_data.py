@@ -34,6 +34,7 @@ class Node:
         self.stack = stack
         self.paths = loader.Paths(str(root))
         self.record = loader.DataRecord()
+        self.pids = []
 
     def write(self, name, text="", *, owned_from=None):
         """Write a file. The service's user gets the path `owned_from` and all down to the file."""
@@ -65,7 +66,8 @@ class Node:
         self.stack.callback(process.kill)
         (self.root / "proc").mkdir(exist_ok=True)
         (self.root / f"proc/{process.pid}").symlink_to(f"/proc/{process.pid}")
-        self.write("/sys/fs/cgroup/active.slice/shop.service/cgroup.procs", f"{process.pid}\n")
+        self.pids.insert(0, f"{process.pid}\n")  # The kernel lists them in no particular order.
+        self.write("/sys/fs/cgroup/active.slice/shop.service/cgroup.procs", "".join(self.pids))
 
     def demote(self):
         self.paths.start_allowed_flag.unlink()
@@ -153,6 +155,28 @@ def test_what_root_writes_counts_only_if_the_service_could_have_written_it(node)
     assert node.list_places() == []
     node.set_unit(f"{OWN_UNIT}Environment=DATA=/var/lib/billing\n")
     assert node.list_places() == ["/data", "/var/lib/billing", "/var/lib/shop"]
+
+
+def test_operators_file_is_not_blamed_on_a_server_that_has_a_helper_as_root(node):
+    """MariaDB's package checks the tables as root, in the background of each start."""
+    node.write("/srv/dumps/shop.sql")
+    node.start_service()
+    node.start_service(user=0)
+    assert node.list_places() == []
+
+
+def test_operators_file_is_not_blamed_on_a_server_that_prepares_its_start_as_root(node):
+    node.write("/srv/dumps/shop.sql")
+    node.paths.probe.unlink()
+    node.start_service(user=0)
+    assert node.list_places() == []
+
+
+def test_what_root_writes_counts_if_a_packaged_server_stays_root_beside_its_workers(node):
+    node.write("/srv/share/orders")
+    node.start_service(user=0)
+    node.start_service()
+    assert node.list_places() == ["/srv/share"]
 
 
 def test_logs_code_shares_logins_and_files_of_other_programs_are_not_reported(node):

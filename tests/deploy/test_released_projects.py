@@ -17,7 +17,7 @@ from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "392c8f617802420037ffea2c9d3d802153ac26aa607a5a0d04cb0f88d3e9e424",
+    INSTALLER_ENTRY_MODULE: "f1a3f23f6065881c693fcf2226f37a323c9d6bcae522d811a7f87f229c73821e",
     CHECK_ENTRY_MODULE: "4ff1e7efd3b17333097e74fe3fb6c257b5e8a29515cc1efd59bd77ca0fc1205b",
 }
 """The hashes of the bundled programs, recorded here so that their test needs no Git history."""
