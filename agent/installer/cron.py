@@ -13,6 +13,7 @@ from agent.installer.sources import Link, OperatorFiles
 from agent.util.files import EXECUTABLE_PREFIXES
 from agent.util.refusal import RefusalError
 
+CRON_UNIT = "cron.service"
 CRON_LAUNCHER_PATH = "/usr/local/lib/active-passive/run-cron-job"
 CRON_JOBS_DIR = "/usr/local/lib/active-passive/cron"
 SYSTEM_CRONTAB = "/etc/crontab"
@@ -26,6 +27,14 @@ CRON_JOB_PATTERN = re.compile(
     r"(?P<schedule>@\w+|[-*\d]\S*(\s+\S+){4})\s+(?P<user>\w[\w.@$-]*)\s+"
     r"(?P<command>(\\.?|[^%\\])+)(?P<input>%.*)?"  # cron sends the text after a % to the command.
 )
+CRON_NICKNAME_PATTERN = re.compile(rf"@({CRON_PERIODS}|annually|midnight)")
+CRON_FIELD_RANGES = {
+    "minute": (0, 59),
+    "hour": (0, 23),
+    "day of the month": (1, 31),
+    "month": (1, 12),
+    "day of the week": (0, 7),
+}
 NODE_JOB_PATTERN = re.compile(rf"\brun-parts\b.* /etc/cron\.({CRON_PERIODS})(?![\w.-])")
 """Matches the lines of /etc/crontab that run Debian's own directories, such as /etc/cron.daily."""
 CRON_MAIL_VARIABLES = ("MAILTO", "MAILFROM", "CONTENT_TYPE", "CONTENT_TRANSFER_ENCODING")
@@ -94,7 +103,25 @@ def parse_cron_job(line: str, location: str) -> re.Match[str]:
             f"the @reboot job in {location} would never run, because a node is passive when it"
             " boots; move its command into a systemd unit, and list that unit in `units`"
         )
+    validate_cron_schedule(job["schedule"], location)
     return job
+
+
+def validate_cron_schedule(schedule: str, location: str) -> None:
+    """Raise `RefusalError` for a time that does not exist, since cron then skips the whole file."""
+    if schedule.startswith("@"):
+        if not CRON_NICKNAME_PATTERN.fullmatch(schedule):
+            raise make_cron_refusal(
+                f"cron does not know {schedule} in {location}; write @daily, or a time such as"
+                " `30 2 * * *`"
+            )
+        return
+    for (name, (low, high)), field in zip(CRON_FIELD_RANGES.items(), schedule.split(), strict=True):
+        for number in re.findall(r"(?<![/\d])\d+", field):  # A step may have any size.
+            if not low <= float(number) <= high:
+                raise make_cron_refusal(
+                    f"the {name} in {location} is {number}; write a number from {low} to {high}"
+                )
 
 
 def convert_crontab(path: str, text: str) -> dict[str, str]:

@@ -124,6 +124,9 @@ def test_podman_is_accepted_if_its_configuration_keeps_containers_in_the_unit():
         ("/etc/cron.d/billing.cron", "@daily root bill\n", "/etc/cron.d/billing-cron"),
         ("/etc/cron.d/billing", "# Bill.\n0 2 * * * /opt/bill --all\n", "line 2"),
         ("/etc/cron.d/billing", "@reboot root bill\n", "`units`"),
+        ("/etc/cron.d/billing", "0 1,24 * * * root bill\n", "from 0 to 23"),
+        ("/etc/cron.d/billing", "0 2 0-31/2 * * root bill\n", "from 1 to 31"),
+        ("/etc/cron.d/billing", "@nightly root bill\n", "@daily"),
         ("/etc/cron.daily/billing", "bill\n", "#!/bin/sh"),
         ("/var/spool/cron/crontabs/app", "@daily bill\n", "/etc/cron.d/"),
         ("/etc/anacrontab", "1 5 billing /opt/bill\n", "/etc/cron.daily"),
@@ -133,6 +136,11 @@ def test_cron_file_that_would_not_run_is_refused(destination, text, remedy):
     with pytest.raises(CommandError) as error:
         build_with_file(destination, text)
     assert_names(str(error.value), "cluster.toml", destination, remedy)
+
+
+@pytest.mark.parametrize("time", ["*/90 0-23 31 12 7", "05,59 00 1 jan-mar Sun", "@midnight"])
+def test_cron_time_at_the_limits_is_accepted(time):
+    assert build_with_file("/etc/cron.d/billing", f"{time} root bill 99\n")
 
 
 def test_shipped_pam_file_gets_the_rule():

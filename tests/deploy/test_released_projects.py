@@ -17,7 +17,7 @@ from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "f1a3f23f6065881c693fcf2226f37a323c9d6bcae522d811a7f87f229c73821e",
+    INSTALLER_ENTRY_MODULE: "28fbe7b1fd4b2e260de4a028ff8766bd62c5537b7b8ee2f507f7a8a4d8741d88",
     CHECK_ENTRY_MODULE: "4ff1e7efd3b17333097e74fe3fb6c257b5e8a29515cc1efd59bd77ca0fc1205b",
 }
 """The hashes of the bundled programs, recorded here so that their test needs no Git history."""
