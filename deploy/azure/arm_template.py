@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from hashlib import sha256
 from typing import Any, NamedTuple
 
-from deploy.azure.diff import merge_desired
+from deploy.azure.diff import merge_objects
 from deploy.azure.disk import add_shared_disk
 from deploy.azure.immutable_settings import ImmutableSettings
 from deploy.azure.inventory import build_settings_tags
@@ -219,7 +219,7 @@ def convert_resource(
 
     VMs and the data disk get a condition, so that redeploying the template leaves them untouched.
     """
-    body = merge_desired(resource.create_only_body, resource.body)
+    body = merge_objects(resource.create_only_body, resource.body)
     body = substitute_placeholders({"dependsOn": dependency_ids, **body}, expressions)
     if resource.kind == "disk":
         body["condition"] = f"[or(variables('isNew'), {COMPLETE_MODE_EXPRESSION})]"

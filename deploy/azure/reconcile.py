@@ -28,7 +28,7 @@ from deploy.azure.client import (
     retry_transient_errors,
 )
 from deploy.azure.closed_storage import explain_closed_storage
-from deploy.azure.diff import describe_differences, merge_desired, merge_objects
+from deploy.azure.diff import describe_differences, merge_objects
 from deploy.azure.error_hints import expand_hint_commands
 from deploy.azure.error_text import get_error_code
 from deploy.azure.inventory import (
@@ -287,8 +287,7 @@ def get_updatable_body(resource: Resource, actual: Body) -> Body:
     if not has_allocation_failed(actual):
         return resource.updatable_body
     size = {"hardwareProfile": resource.body["properties"]["hardwareProfile"]}
-    body: Body = merge_desired({"properties": size}, resource.updatable_body)
-    return body
+    return merge_objects({"properties": size}, resource.updatable_body)
 
 
 def plan_resource_change(resource: Resource, actual: Body | None) -> Change:
@@ -530,7 +529,7 @@ def enable_static_website(cluster: AzureCluster) -> None:
     """Enable the storage account's static website, unless it is already configured."""
     if plan_website_change(cluster).action == Action.LEAVE:
         return
-    body = merge_desired(STATIC_WEBSITE_BODY, cluster.blob_service)
+    body = merge_objects(STATIC_WEBSITE_BODY, cluster.blob_service)
     cluster.client.put_blob_service(cluster.immutable_settings.storage_account, body)
 
 
