@@ -65,7 +65,7 @@ jobs:
 
       - uses: actions/setup-python@v7
         with:
-          python-version-file: tool/.python-version
+          python-version: "3.15"
 
       - name: Install active-passive
         run: |
