@@ -272,7 +272,7 @@ def list_status_problems(lab):
         return [view.summary]
     fenced_nodes = {name for _, name in lab.find_expired_leases(since=0)}
     nodes = [omit_kill(node) if node.node in fenced_nodes else node for node in view.nodes]
-    return [problem.message for problem in find_problems(endpoints, nodes)]
+    return find_problems(endpoints, nodes)
 
 
 def omit_kill(node):
