@@ -155,12 +155,19 @@ def test_new_user_is_refused_until_it_owns_the_data(project, unit):
     project.publish(units={unit: "User=store"})
 
 
-@pytest.mark.parametrize(
-    "lines",
-    ["", "User=700", "User=a\nStateDirectory=shop", f"User=a\nExecStartPre=+chown -R a {OLD}"],
-)
+@pytest.mark.parametrize("lines", ["", "User=700", "User=700\nStateDirectory=shop"])
 def test_new_user_that_keeps_the_access_is_accepted(project, lines):
     project.publish(units={"shop": lines})
+
+
+@pytest.mark.parametrize("line", ["StateDirectory=shop", f"ExecStartPre=+chown -R {{user}} {OLD}"])
+def test_new_user_takes_the_data_only_if_the_old_version_can_take_it_back(project, line):
+    def describe_unit(user):
+        return {"shop": f"User={user}\n{line.format(user=user)}"}
+
+    assert_names(project.refuse(units=describe_unit("store")), OLD, "User=shop")
+    project.publish(units=describe_unit("shop"))
+    project.publish(units=describe_unit("store"))
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="needs root to give a directory away")

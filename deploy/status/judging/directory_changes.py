@@ -26,7 +26,7 @@ from deploy.status.judging.shared_data import (
     describe_unlisted_directory,
     find_shared_data,
 )
-from deploy.status.judging.user_changes import refuse_lost_access
+from deploy.status.judging.user_changes import refuse_lost_access, refuse_one_way_ownership
 from deploy.status.reading.node_view import NodeView
 
 
@@ -48,6 +48,7 @@ def review_directories(cluster: RunningCluster, release: Release, local: LocalVe
         refuse_overlaps(added, data, cluster.nodes)
         refuse_empty_replacement(get_directories(old), listed, data, cluster.nodes)
         refuse_hidden_files(new, data, cluster.nodes)
+        refuse_one_way_ownership(old, new, data)
         # If no node tells the owner, a stop is the sign that the operator has followed the steps.
         refuse_lost_access(old, new, data, assumes_ownership=not get_service_stop(release))
     dropped = get_directories(old) - listed

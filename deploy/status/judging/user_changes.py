@@ -57,7 +57,12 @@ class UnitAccount(NamedTuple):
 
     def arranges_access(self, directory: str) -> bool:
         """Return whether the unit gets a directory at its start, or says that it only reads it."""
-        places = self.list_words("InaccessiblePaths|ReadOnlyPaths")
+        unwritten = self.list_words("InaccessiblePaths|ReadOnlyPaths")
+        return self.takes_ownership(directory) or is_inside_any(PurePosixPath(directory), unwritten)
+
+    def takes_ownership(self, directory: str) -> bool:
+        """Return whether each start of the unit gives a directory to the unit's user."""
+        places = []
         for setting, parent in MANAGED_PARENTS.items():
             places += [f"{parent}/{name.partition(':')[0]}" for name in self.list_words(setting)]
         commands = list_setting_values(self.text, "ExecStartPre")
@@ -146,6 +151,29 @@ def find_lost_directories(
             if may_be_used and before.compute_access(ownership) & ~after.compute_access(ownership):
                 lost[name] = ownership
     return lost
+
+
+def refuse_one_way_ownership(old: Version, new: Version, data: SharedData) -> None:
+    """Raise `CommandError` if a new user takes a directory that the old one could not take back.
+
+    The old version could then not serve again after the new one has failed its trial.
+    """
+    if not old.table:
+        return
+    changes = list_user_changes(read_unit_accounts(old), read_unit_accounts(new))
+    for (before, after), (name, mounted) in product(changes, sorted(data.directories.items())):
+        if before.user in ROOT_USERS or before.only_directory or not mounted:
+            continue
+        is_owner = any(before.user in (d.owner, str(d.uid)) for d in mounted.ownerships)
+        is_same_account = any(after.user in (d.owner, str(d.uid)) for d in mounted.ownerships)
+        is_one_way = after.takes_ownership(name) and not before.takes_ownership(name)
+        if is_owner and is_one_way and not is_same_account:
+            raise CommandError(
+                f"Nothing was published, because {after.unit} would give {name} to {after.user} at"
+                " its start. If this version failed, the old one would lack access as"
+                f" {before.user}. First publish a version that has the new StateDirectory= or"
+                f" chown, but still for User={before.user}. Change the user in the next version."
+            )
 
 
 def refuse_lost_access(
