@@ -104,21 +104,14 @@ class Version:
 
     def list_files_below(self, directory: str) -> list[str]:
         """Return the paths on the node of this version's files and links inside a directory."""
-        return list(self.open_files_below(directory))
-
-    def open_files_below(self, directory: str) -> dict[str, Callable[[], bytes | None]]:
-        """Return a reader for each file and link inside a directory, by its path on the node."""
-        readers: dict[str, Callable[[], bytes | None]] = {
-            path: partial(self.read, name) for path, name in self.table.get("files", {}).items()
-        }
+        paths = list(self.table.get("files", ()))
         for target, name in self.archives.items():
             if PurePosixPath(directory).is_relative_to(target) or is_below(target, directory):
                 parts = self.table.get("parts", {}).get(name, [name])
                 content = b"".join(self.read(part) or b"" for part in parts)
-                archive = zipfile.ZipFile(io.BytesIO(content))
-                for entry in archive.namelist():
-                    readers[f"{target}/{entry}"] = partial(archive.read, entry)
-        return {path: read for path, read in readers.items() if is_below(path, directory)}
+                with zipfile.ZipFile(io.BytesIO(content)) as archive:
+                    paths += [f"{target}/{entry}" for entry in archive.namelist()]
+        return [path for path in paths if is_below(path, directory)]
 
 
 def compare_applications(

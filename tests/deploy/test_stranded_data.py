@@ -4,7 +4,6 @@ tests/lab/test_late_directory.py follows the printed steps on booted nodes.
 """
 
 import json
-import re
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -292,40 +291,6 @@ def test_upgrade_without_a_disk_gets_the_disk_from_the_old_release(old):
     assert read_printed_commands(refusal) == []
     set_service_key(CONFIG, "local_directories", '["/opt/late"]')
     old.publish()
-
-
-def ship_cron_file(destination, text, source="cron/bill"):
-    Path("cron").mkdir(exist_ok=True)
-    Path("cron/bill").write_text(text)
-    CONFIG.write_text(f'{SETTINGS}[service]\nunits = ["notes"]\nlocal_directories = []\n')
-    set_service_key(CONFIG, "files", f'{{ "{destination}" = "{source}" }}')
-
-
-@pytest.mark.parametrize(
-    ("destination", "source"),
-    [("/etc/cron.d/bill", "cron/bill"), ("/etc/cron.d", "cron"), ("/etc/cron.daily", "cron")],
-)
-def test_upgrade_waits_until_old_cron_jobs_have_the_printed_guard(project, destination, source):
-    """A node whose trial fails gets the old cron file back, and cron then runs there."""
-    is_script = destination == "/etc/cron.daily"
-    text = "#!/bin/sh\n{}\nbill\n" if is_script else "MAILTO=root\n0 2 * * * root {} bill\n"
-    ship_cron_file(destination, text.format(""), source)
-    project.publish_as_0_17_1()
-    refusal = project.refuse()
-    assert_names(refusal, destination, "with version 0.17.1")
-
-    guard = re.findall(r"(?m)^ +(systemctl .*)", refusal)[is_script]
-    ship_cron_file(destination, text.format(guard), source)
-    project.refuse()  # The nodes would still go back to the file without the guard.
-    project.publish_as_0_17_1()
-    project.publish()
-
-
-def test_upgrade_needs_no_guard_if_cron_is_a_unit_of_the_service(project):
-    ship_cron_file("/etc/cron.d/bill", "@daily root bill\n")
-    set_service_key(CONFIG, "units", '["notes", "cron"]')
-    project.publish_as_0_17_1()
-    project.publish()
 
 
 def test_upgrade_is_refused_while_no_node_is_active(old):

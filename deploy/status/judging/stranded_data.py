@@ -24,7 +24,6 @@ from deploy.release.edit import build_agent
 from deploy.release.publish import parse_agent_version
 from deploy.release.service_stop import get_service_stop, identify_version
 from deploy.release.supported_versions import OLDEST_SUPPORTED_VERSION
-from deploy.release.unguarded_cron import list_cron_steps
 from deploy.status.explaining.hints import format_name_list
 from deploy.status.explaining.sharing_steps import explain_stranded_data
 from deploy.status.judging.running_cluster import RunningCluster
@@ -131,11 +130,6 @@ def list_upgrade_steps(
         return []
     if service is None:
         return [MISSING_FILE_STEP]
-    return list_cron_steps(cluster.serving_version) + search_for_steps(cluster, service, search)
-
-
-def search_for_steps(cluster: RunningCluster, service: Service, search: DataSearch) -> list[str]:
-    """Search the node that serves, and return the steps that keep its data in an upgrade."""
     is_search_optional = EVERYWHERE in service.local_directories
     if is_search_optional and not list_new_directories(cluster, service):
         return []
