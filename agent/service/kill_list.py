@@ -5,16 +5,19 @@ name of its unit, so stop.sh can find it in any slice without systemd. A templat
 for all its instances. pam.sh reads the list too.
 """
 
-from collections.abc import Collection, Iterable
+import re
+from collections.abc import Collection, Iterable, Iterator
+from pathlib import Path
 
 from agent.service.records import has_cluster_drop_in
 from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT, STOP_UNIT
-from agent.service.unit_files import glob_unit_files, select_unit_files
+from agent.service.unit_files import glob_unit_files, read_unit_setting, resolve_unit_alias
 from agent.util.files import read_optional_text, write_atomic
 from agent.util.paths import Paths
 
 SPARED_UNITS = frozenset({STOP_UNIT, DISK_UNIT})
 """These two must survive the kill: one performs the stop, and the other unmounts the disk."""
+MAX_BINDING_DEPTH = 10  # Two templates could derive ever longer instance names from each other.
 
 
 def begin_kill_list(paths: Paths, unit_names: Collection[str]) -> None:
@@ -23,19 +26,42 @@ def begin_kill_list(paths: Paths, unit_names: Collection[str]) -> None:
     save_kill_list(paths, select_units_to_kill([*unit_names, *followers]))
 
 
-def list_unloaded_followers(paths: Paths, owners: Collection[str]) -> list[str]:
-    """Return the services and templates that stop with an owner, judging by their files.
+def list_unloaded_followers(paths: Paths, owners: Collection[str]) -> set[str]:
+    """Return the services and templates that stop with an owner, even through one another.
 
-    The service may start them at any time, and systemd names them only afterwards. Of the packages'
-    units, only templates are read, because hundreds of uncached files would delay a failover.
+    The service may start them at any time, and systemd names them only afterwards, so this judges
+    by their files. Of the packages' units, only templates are read, because hundreds of uncached
+    files would delay a failover.
     """
-    files = [
-        (name, path)
+    package_directories = (Path(paths.root, "lib"), Path(paths.root, "usr/lib"))
+    bindings = [
+        (name, owner)
         for name, path in glob_unit_files(paths, "*.service")
-        if "@." in name or path.is_relative_to(paths.agent_unit.parent)
+        if "@." in name or not any(map(path.is_relative_to, package_directories))
+        for owner in read_unit_setting(path, ("PartOf", "Requires", "BindsTo"))
     ]
-    followers = select_unit_files(paths, files, ("PartOf", "Requires", "BindsTo"), owners)
-    return [name for name, _ in followers if not has_cluster_drop_in(paths, name)]
+    followers: set[str] = set()
+    pending = set(owners)
+    for _ in range(MAX_BINDING_DEPTH):
+        found = {each for binding in bindings for each in match_binding(*binding, pending)}
+        found = {resolve_unit_alias(paths, name) for name in found}
+        pending = {name for name in found - followers if not has_cluster_drop_in(paths, name)}
+        if not pending:
+            break
+        followers |= pending
+    return followers
+
+
+def match_binding(name: str, bound_to: str, owners: Collection[str]) -> Iterator[str]:
+    """Yield a unit, or those instances of a template, that a binding ties to one of the owners."""
+    prefix, _, instance = name.removesuffix(".service").partition("@")
+    bound_to = bound_to.replace("%p", prefix).replace("%i", instance or "%i")
+    if bound_to in owners or re.sub(r"@.*\.", "@.", bound_to) in owners:
+        yield name
+    elif "%i" in bound_to:
+        pattern = re.escape(bound_to).replace("%i", "([^@]+)")
+        matches = filter(None, map(re.compile(pattern).fullmatch, owners))
+        yield from (f"{prefix}@{match[1]}.service" for match in matches)
 
 
 def extend_kill_list(paths: Paths, unit_names: Collection[str]) -> None:

@@ -70,7 +70,10 @@ def resolve_unit_alias(paths: Paths, name: str) -> str:
 
 def scan_units_part_of(paths: Paths, owners: Iterable[str]) -> Iterator[tuple[str, Path]]:
     """Yield the unit name and path of each installed file that sets `PartOf=` to an owner."""
-    return select_unit_files(paths, glob_unit_files(paths, "*.*"), ["PartOf"], owners)
+    owner_names = set(owners)
+    for name, path in glob_unit_files(paths, "*.*"):
+        if owner_names.intersection(read_unit_setting(path, ["PartOf"])):
+            yield resolve_unit_alias(paths, name), path
 
 
 def glob_unit_files(paths: Paths, pattern: str) -> list[tuple[str, Path]]:
@@ -82,13 +85,7 @@ def glob_unit_files(paths: Paths, pattern: str) -> list[tuple[str, Path]]:
     return [(parts[0].removesuffix(".d"), path) for parts, path in files.items()]
 
 
-def select_unit_files(
-    paths: Paths, files: Iterable[tuple[str, Path]], keys: Iterable[str], owners: Iterable[str]
-) -> Iterator[tuple[str, Path]]:
-    """Yield those of the files that name an owner in one of the keys, with aliases resolved."""
-    owner_names = set(owners)
-    setting = re.compile(rf"^\s*(?:{'|'.join(keys)})\s*=(.*)", re.MULTILINE)
-    for name, path in files:
-        values = setting.findall(read_optional_text(path) or "")
-        if owner_names.intersection(" ".join(values).split()):
-            yield resolve_unit_alias(paths, name), path
+def read_unit_setting(path: Path, keys: Iterable[str]) -> list[str]:
+    """Return the words that a unit file or a drop-in has under any of the keys."""
+    text = (read_optional_text(path) or "").replace("\\\n", " ")
+    return " ".join(re.findall(rf"(?m)^\s*(?:{'|'.join(keys)})\s*=(.*)", text)).split()

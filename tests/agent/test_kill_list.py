@@ -58,6 +58,27 @@ def test_unit_that_stops_with_the_service_is_listed_before_systemd_loads_it(worl
     assert read_kill_list(world) == {"web.service", name}
 
 
+@pytest.mark.parametrize(
+    ("bindings", "followers"),
+    [
+        ({"log@": "worker@%i.service"}, {"log@1"}),  # worker@2 is not part of the service.
+        ({"log@": "%i.service"}, {"log@web"}),
+        ({"web@": "%p.service"}, {"web@"}),
+        ({"a": "b.service", "b": "c.service", "c": "web.service"}, {"a", "b", "c"}),
+        ({"job@": "web.service", "log@": "job@%i.service"}, {"job@", "log@"}),
+        ({"job@": "web.service", "log": "job@a.service"}, {"job@", "log"}),
+        ({"a": "other.service \\\n  web.service"}, {"a"}),
+        ({"a": "b.service", "b": "a.service", "log@": "other@%i.service"}, set()),
+    ],
+)
+@pytest.mark.parametrize("directory", ["etc/systemd/system", "usr/local/lib/systemd/system"])
+def test_unit_that_is_bound_in_a_roundabout_way_is_listed(world, directory, bindings, followers):
+    files = {f"{name}.service": f"[Unit]\nBindsTo={to}\n" for name, to in bindings.items()}
+    write_tree(Path(world.paths.root, directory), files)
+    loader.begin_kill_list(world.paths, ["web.service", "worker@1.service"])
+    assert read_kill_list(world) == {f"{name}.service" for name in {"web", "worker@1", *followers}}
+
+
 def test_unit_that_runs_on_every_node_is_not_listed_for_a_line_without_effect(world):
     requirement = "[Unit]\nRequires=web.service\n"
     files = {
