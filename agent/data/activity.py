@@ -6,11 +6,12 @@ import math
 import os
 import re
 import stat
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.data.profile import CLUSTER_UNITS
+from agent.data.profile import CLUSTER_UNITS, GENERIC_USER_IDS
 from agent.util.files import open_regular_file, read_optional_text
 
 MAX_INSPECTED_PROCESSES = 200
@@ -27,7 +28,6 @@ class ServiceProcess(NamedTuple):
     user_id: int
     cgroup_names: tuple[str, ...]  # One of these is the name of its unit.
     is_in_container: bool
-    is_oldest: bool  # A unit's later processes are its workers and helpers.
 
 
 def read_start_order(root: Path, pid: str) -> tuple[float, int]:
@@ -38,7 +38,7 @@ def read_start_order(root: Path, pid: str) -> tuple[float, int]:
 
 
 def list_service_processes(root: Path) -> Iterator[ServiceProcess]:
-    """Yield the service's processes, without those of the cluster's own units."""
+    """Yield the service's processes, oldest first, without those of the cluster's own units."""
     members = {
         pid: file.parts
         for cgroup in (read_optional_text(root / "run/bootstrap/groups") or "").splitlines()
@@ -46,14 +46,27 @@ def list_service_processes(root: Path) -> Iterator[ServiceProcess]:
         if set(file.parts).isdisjoint(CLUSTER_UNITS)
         for pid in (read_optional_text(file) or "").split()[:MAX_INSPECTED_PROCESSES]
     }
-    oldest_pids: dict[tuple[str, ...], str] = {}
     for pid in sorted(members, key=lambda pid: read_start_order(root, pid)):
-        cgroup_names = members[pid]
         status = read_optional_text(root / "proc" / pid / "status") or ""
         if user := re.search(r"\nUid:\t\d+\t(\d+)", status):
             has_inner_pid = re.search(r"\nNSpid:\t\d+\t", status) is not None
-            is_oldest = oldest_pids.setdefault(cgroup_names, pid) == pid
-            yield ServiceProcess(pid, int(user[1]), cgroup_names, has_inner_pid, is_oldest)
+            yield ServiceProcess(pid, int(user[1]), members[pid], has_inner_pid)
+
+
+def list_root_cgroups(processes: Iterable[ServiceProcess]) -> Iterator[tuple[str, ...]]:
+    """Yield the cgroups whose server does its work as root, given the processes by age.
+
+    Root's processes often do other things. One that is younger than the server is a helper, such as
+    MariaDB's check of its tables. One that has only unprivileged workers supervises them, as in
+    nginx.
+    """
+    is_root_by_cgroup = defaultdict(list)
+    for process in processes:
+        if not process.is_in_container:
+            is_root_by_cgroup[process.cgroup_names].append(process.user_id in GENERIC_USER_IDS)
+    for cgroup_names, (is_oldest_root, *are_others_root) in is_root_by_cgroup.items():
+        if is_oldest_root and (not are_others_root or any(are_others_root)):
+            yield cgroup_names
 
 
 def list_open_files(root: Path, pid: str) -> Iterator[tuple[Path, str]]:

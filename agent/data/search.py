@@ -20,6 +20,7 @@ from agent.data.activity import (
     ServiceProcess,
     is_ordinary_log,
     list_open_files,
+    list_root_cgroups,
     list_service_processes,
 )
 from agent.data.local_disk import SCRATCH_NAME_PATTERN, STATE_PARENTS, LocalDisk, list_ancestors
@@ -87,6 +88,7 @@ class DataSearch:
         # A directory that has code or a listed place inside is not judged as a whole.
         self.mixed = self.code_directories.union(COMMON_PARENTS, *map(list_ancestors, listed))
         self.since = math.inf
+        self.earlier_use = (0.0, 0.0)  # A file from between these times counts as well.
         self.writer_ids = set(profile.writer_ids)
         self.may_root_write = False  # A unit starts as root, and nothing confines it.
         self.does_root_write = False  # Such a unit also stays root.
@@ -160,17 +162,16 @@ class DataSearch:
         self.may_root_write = has_cron_jobs or bool(root_units)
         # A job has no process most of the time. A package's server may give up root at once.
         self.does_root_write = has_cron_jobs or any(map(is_own_unit, root_units))
-        # Most servers have helpers that run as root, before or beside them. Counting those would
-        # blame the service for an operator's files whenever a search happens to meet one.
+        # Most servers prepare their start as root, which must not put an operator's files on them.
         has_started = self.disk.locate(f"{DOCUMENT_ROOT}/probe.html").exists()
+        if has_started and any(map(confined.isdisjoint, list_root_cgroups(processes))):
+            self.may_root_write = self.does_root_write = True
         for process in processes:
             if process.is_in_container:
                 self.examine_volumes(process.pid)
                 continue
             if process.user_id not in GENERIC_USER_IDS:
                 self.writer_ids.add(process.user_id)
-            elif has_started and process.is_oldest and confined.isdisjoint(process.cgroup_names):
-                self.may_root_write = self.does_root_write = True
             for link, target in list_open_files(self.root, process.pid):
                 with contextlib.suppress(OSError):  # The file is closed or deleted.
                     self.examine_open_file(link, target.removeprefix(self.disk.prefix))
@@ -211,7 +212,9 @@ class DataSearch:
             return path not in self.evidence or path in self.mixed
         if self.since < math.inf and entry.is_file(follow_symlinks=False):
             status = entry.stat(follow_symlinks=False)
-            if status.st_mtime > self.since and self.is_written_by_service(path, status.st_uid):
+            start, end = self.earlier_use
+            is_from_use = status.st_mtime > self.since or start < status.st_mtime < end
+            if is_from_use and self.is_written_by_service(path, status.st_uid):
                 self.record_file(path, status.st_uid)
         return False
 
@@ -236,7 +239,7 @@ class DataSearch:
         )
 
     def is_written_by_service(self, path: str, user_id: int) -> bool:
-        """Return whether a file that has changed since the installation is the service's work."""
+        """Return whether a file that no installation has written is the service's work."""
         if user_id in GENERIC_USER_IDS:
             if not self.may_root_write or path.startswith(("/etc/", f"{self.document_root}/")):
                 return False

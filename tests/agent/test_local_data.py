@@ -172,10 +172,18 @@ def test_operators_file_is_not_blamed_on_a_server_that_prepares_its_start_as_roo
     assert node.list_places() == []
 
 
-def test_what_root_writes_counts_if_a_packaged_server_stays_root_beside_its_workers(node):
-    node.write("/srv/share/orders")
+def test_operators_file_is_not_blamed_on_a_server_whose_workers_have_given_up_root(node):
+    node.write("/srv/dumps/shop.sql")
     node.start_service(user=0)
     node.start_service()
+    assert node.list_places() == []
+
+
+@pytest.mark.parametrize("users", [[0], [0, SERVICE_USER_ID, 0]])
+def test_what_root_writes_counts_if_a_packaged_server_works_as_root(node, users):
+    node.write("/srv/share/orders")
+    for user in users:
+        node.start_service(user=user)
     assert node.list_places() == ["/srv/share"]
 
 
@@ -320,14 +328,32 @@ def test_passive_node_does_not_search(node):
         loader.print_local_data_advice(node.paths)
 
 
-def test_standalone_program_prints_one_line_of_json(node):
-    node.write("/opt/late/notes", owned_from="/opt/late")
+def run_standalone_program(node):
     program = build_program(SEARCH_ENTRY_MODULE).decode()
     program = program.replace('root = Path("/")', f'root = Path("{node.root}")')
     lists = json.dumps({"directories": ["/srv/a"], "local_directories": []})
     output = subprocess.check_output([sys.executable, "-I", "-", lists], input=program, text=True)
-    data = loader.from_json(loader.UnlistedData, json.loads(output))
+    return loader.from_json(loader.UnlistedData, json.loads(output))
+
+
+def test_standalone_program_prints_one_line_of_json(node):
+    node.write("/opt/late/notes", owned_from="/opt/late")
+    data = run_standalone_program(node)
     assert (data.paths, data.directories) == (["/opt/late"], ("/srv/a",))
+
+
+def test_upgrade_finds_data_from_before_the_last_installation(node):
+    node.set_unit(OWN_UNIT)
+    times = {
+        "/opt/from-image/tool": 100,
+        "/etc/machine-id": 200,
+        "/srv/orders/orders": 300,
+        "/etc/bootstrap/setup.sha256": 900,
+        "/opt/from-setup/tool": 950,  # The installation ends at 1000.
+    }
+    for name, time in times.items():
+        os.utime(node.write(name), (time, time))
+    assert run_standalone_program(node).paths == ["/srv/orders"]
 
 
 @pytest.mark.slow

@@ -4,6 +4,8 @@ A passive node has no such directory, so only the search on the active node can 
 Faster tests of the refusals are in tests/deploy/test_stranded_data.py.
 """
 
+import re
+
 import pytest
 
 from tests.lab.support.cluster import run_cli
@@ -81,3 +83,25 @@ def test_upgrade_keeps_a_directory_that_only_the_active_node_has(tmp_path, monke
             lab.wait_for("the old version", lambda: RELEASE_FILE.read_bytes() != upgraded)
             going_back.terminate()
         assert "local_directories = []" in run_slow_command(*publish, code=2)
+
+
+@pytest.mark.long
+@with_no_lab
+@skip_without_commit(RELEASE)
+def test_upgrade_finds_what_root_has_stored_before_the_last_rollout(tmp_path, monkeypatch):
+    released = tmp_path / "released"
+    extract_release_with_lab(RELEASE, released)
+    for name, text in FILES.items():
+        (tmp_path / name).write_text(re.sub("User=.*|-o notes|setpriv --reuid=notes", "", text))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))  # Hide the user's own clusters.
+    lab = ServiceLab(tmp_path, period_seconds=6)
+    publish = ("publish", *CLUSTER_OPTION, f"--config={lab.config}")
+
+    with lab.run(released):
+        lab.store("node1", "first")
+        with (tmp_path / "notes.service").open("a") as unit:
+            unit.write("Restart=always\n")
+        run_slow_command(*publish, checkout=released)
+        lab.fail_back()
+        lines = paste_service_lines(run_slow_command(*publish, code=2), lab.config)
+        assert lines == {"directories": '["/opt/late"]', "local_directories": "[]"}
