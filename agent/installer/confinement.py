@@ -129,7 +129,7 @@ def render_confinement_files(service: NodeService, shipped: Collection[str]) -> 
     texts = {}
     for unit in find_own_services(service.units, shipped):
         name = unit["Id"].replace(ANY_CONNECTION, "@.service")
-        if unit.get("RootDirectory") or unit.get("RootImage") or does_unit_mount(unit):
+        if unit.get("RootDirectory") or unit.get("RootImage") or does_unit_mount(unit, shipped):
             print(f"{name} is not confined, because it mounts file systems or has its own root.")
         elif drop_in := render_confinement(unit, places):
             texts[LINK_MOUNTS_PATH] = LINK_MOUNTS_SCRIPT

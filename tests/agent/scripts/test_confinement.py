@@ -72,6 +72,8 @@ def test_confined_unit_can_hand_mail_to_the_nodes_own_mail_server(node):
         ("/bin/sh -c until mount files.example.com:/a /mnt/a; do sleep 1; done", False),
         ("/usr/bin/timeout 30 mount LABEL=a /mnt/a", False),
         ("/bin/sh /srv/mounts.sh", False),
+        ("/usr/bin/mount tmpfs /mnt/a -t tmpfs", False),
+        ("/bin/sh -c /srv/mounts.sh; true", False),
         ("/bin/sh /srv/talks.sh", True),
         ("/usr/bin/podman exec db pg_dump", True),
         ("/opt/shop --mount /shop", True),
@@ -83,6 +85,25 @@ def test_unit_that_mounts_for_the_node_is_not_confined(node, command, is_confine
     # The fake systemctl prints the lines of a unit file as they are.
     shown = f"{{ path=a ; argv[]={command} ; ignore_errors=no ; pid=0 ; code=(null) ; status=0/0 }}"
     node.install(SHOP, {"shop.service": f"ExecStart={shown}\n"})
+    assert bool(list_confined(node)) == is_confined
+
+
+@pytest.mark.parametrize(
+    ("script", "is_confined"),
+    [
+        ("/srv/bin/inner.sh", False),
+        ('"$(dirname "$0")/inner.sh" || exit', False),
+        ("sh bin/inner.sh", False),
+        ("MOUNT=/bin/mount\n$MOUNT /mnt/a", False),
+        ('MOUNT="$(command -v mount)"\n$MOUNT /mnt/a', False),
+        ("DATA=/srv/amount\nexec /srv/bin/outer.sh", True),
+    ],
+)
+def test_mount_is_found_through_the_scripts_of_the_service(node, script, is_confined):
+    table = f'{SHOP}\n[service.files]\n"/srv/bin/outer.sh" = "a"\n"/srv/bin/inner.sh" = "b"'
+    shown = "{ path=/bin/sh ; argv[]=/bin/sh bin/outer.sh ; ignore_errors=no ; pid=0 }"
+    unit = f"WorkingDirectory=/srv\nExecStart={shown}\n"
+    node.install(table, {"shop.service": unit, "a": f"{script}\n", "b": "mount /mnt/a\n"})
     assert bool(list_confined(node)) == is_confined
 
 
