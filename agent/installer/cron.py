@@ -59,13 +59,14 @@ fi
 # This program exists unless `local_directories` lets the jobs write everywhere.
 confine=${0%/*}/confine-cron-job
 [ -e "$confine" ] || confine=
-# cron has applied PAM's limits and umask for root, so ask PAM for those of the job's user.
+# cron has applied PAM's limits, umask and priority for root, so ask PAM for those of the user.
 limits=
 if [ "$1" != root ]; then
-    query='umask; prlimit --raw --noheadings --output RESOURCE,SOFT,HARD'
+    query='umask; echo nice $(nice); prlimit --raw --noheadings --output RESOURCE,SOFT,HARD'
     session=$(/usr/bin/su -s /bin/sh -c "$query" "$1" < /dev/null 2> /dev/null)
     limits=$(echo "$session" | sed -En 's/^([A-Z]+) (\\w+) (\\w+)$/--\\L\\1=\\2:\\3/p')
     umask $(echo "$session" | grep -x '0[0-7]*') > /dev/null
+    renice $(echo "$session" | sed -n 's/^nice //p') -p $$ > /dev/null 2>&1
 fi
 HOME=$(getent passwd "$1" | cut -d : -f 6) LOGNAME=$1 exec $confine ${limits:+prlimit $limits} \\
     /usr/bin/setpriv --reuid="$1" --regid="$(id -g "$1")" --init-groups "$2"

@@ -17,7 +17,7 @@ from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "28fbe7b1fd4b2e260de4a028ff8766bd62c5537b7b8ee2f507f7a8a4d8741d88",
+    INSTALLER_ENTRY_MODULE: "5eba483a1b261a3d704b6967ac607639157256e9415dc5647eb67f6204a535ce",
     CHECK_ENTRY_MODULE: "4ff1e7efd3b17333097e74fe3fb6c257b5e8a29515cc1efd59bd77ca0fc1205b",
 }
 """The hashes of the bundled programs, recorded here so that their test needs no Git history."""

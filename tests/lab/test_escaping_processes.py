@@ -50,7 +50,7 @@ SYNTAX_JOBS = r"""
 A = "it's  me"
 SHELL=/bin/bash
 * * * * * app { echo "$A" a\%b 'c\\d\e' $HOME $LOGNAME $PWD $0; id; cat; } > /tmp/@NAME@%one%two
-* * * * * app { ulimit -n; umask; } > /tmp/@NAME@-session
+* * * * * app { ulimit -n; umask; nice; } > /tmp/@NAME@-session
 """
 SERVICE_JOBS = """\
 * * * * * root date >> /tmp/unguarded
@@ -59,7 +59,7 @@ SERVICE_JOBS = """\
 """
 SHIPPED = {
     "/opt/daemon": DAEMON,
-    "/etc/security/limits.d/app.conf": "app - nofile 777\n",
+    "/etc/security/limits.d/app.conf": "app - nofile 777\napp - priority 7\n",
     "/etc/systemd/system/upload.service": f"{ONESHOT}ExecStart=/opt/daemon upload\n",
     "/etc/sudoers.d/clerk": "clerk ALL=(app) NOPASSWD: ALL\n",
     "/etc/init.d/legacy": '#!/bin/sh\n[ "$1" != start ] || su - app -c "/opt/daemon init"\n',
