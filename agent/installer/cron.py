@@ -117,8 +117,8 @@ def validate_cron_schedule(schedule: str, location: str) -> None:
                 " `30 2 * * *`"
             )
         return
-    for (name, (low, high)), field in zip(CRON_FIELD_RANGES.items(), schedule.split(), strict=True):
-        for number in re.findall(r"(?<![/\d])\d+", field):  # A step may have any size.
+    for (name, (low, high)), text in zip(CRON_FIELD_RANGES.items(), schedule.split(), strict=True):
+        for number in re.findall(r"(?<![/\d])\d+", text):  # A step may have any size.
             if not low <= float(number) <= high:
                 raise make_cron_refusal(
                     f"the {name} in {location} is {number}; write a number from {low} to {high}"

@@ -17,7 +17,7 @@ from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "5eba483a1b261a3d704b6967ac607639157256e9415dc5647eb67f6204a535ce",
+    INSTALLER_ENTRY_MODULE: "d328dbdb4d775f67b754bf2fa2ec4ec34302ae50326ee003f4abfdfea3959db8",
     CHECK_ENTRY_MODULE: "4ff1e7efd3b17333097e74fe3fb6c257b5e8a29515cc1efd59bd77ca0fc1205b",
 }
 """The hashes of the bundled programs, recorded here so that their test needs no Git history."""
