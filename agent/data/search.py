@@ -45,6 +45,8 @@ COMMON_PARENTS = (*PROGRAM_PARENTS, "/home", "/mnt", "/opt", "/root", "/usr/loca
 """Many programs use these, so none of them is proposed for the shared disk."""
 ROOT_DATA_PATTERN = re.compile(r"/var/(mail|www)/|/(?!(etc|home|root|usr|var)/)")
 """Matches the paths at which the operating system and its operators do not write as root."""
+PROBE_PAGES = (f"{DOCUMENT_ROOT}/probe.html", "/var/www/bootstrap/probe.html")
+"""A node that serves has one of these. Importing `Paths` would make it a part of the installer."""
 NAMED_VOLUME_PATTERN = re.compile(r"/var/lib/(containers/storage|docker)/volumes/[^/]+/_data")
 
 
@@ -163,7 +165,7 @@ class DataSearch:
         # A job has no process most of the time. A package's server may give up root at once.
         self.does_root_write = has_cron_jobs or any(map(is_own_unit, root_units))
         # Most servers prepare their start as root, which must not put an operator's files on them.
-        has_started = self.disk.locate(f"{DOCUMENT_ROOT}/probe.html").exists()
+        has_started = any(map(self.disk.read_status, PROBE_PAGES))
         if has_started and any(map(confined.isdisjoint, list_root_cgroups(processes))):
             self.may_root_write = self.does_root_write = True
         for process in processes:

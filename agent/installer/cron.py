@@ -13,7 +13,6 @@ from agent.installer.sources import Link, OperatorFiles
 from agent.util.files import EXECUTABLE_PREFIXES
 from agent.util.refusal import RefusalError
 
-CRON_UNIT = "cron.service"
 CRON_LAUNCHER_PATH = "/usr/local/lib/active-passive/run-cron-job"
 CRON_JOBS_DIR = "/usr/local/lib/active-passive/cron"
 SYSTEM_CRONTAB = "/etc/crontab"

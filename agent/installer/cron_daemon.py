@@ -6,9 +6,11 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
-from agent.installer.cron import CRON_LAUNCHER_PATH, CRON_UNIT, make_cron_refusal
+from agent.installer.cron import CRON_LAUNCHER_PATH, make_cron_refusal
 from agent.installer.units import UNIT_DIR
 from agent.util.programs import ProgramError, run_program
+
+CRON_UNIT = "cron.service"
 
 
 def validate_cron_users(converted_files: Iterable[bytes]) -> None:

@@ -180,7 +180,14 @@ def test_operators_file_is_not_blamed_on_a_server_whose_workers_have_given_up_ro
 
 
 @pytest.mark.parametrize("users", [[0], [0, SERVICE_USER_ID, 0]])
-def test_what_root_writes_counts_if_a_packaged_server_works_as_root(node, users):
+@pytest.mark.parametrize("has_own_cluster_port", [False, True])
+def test_what_root_writes_counts_if_a_packaged_server_works_as_root(
+    node, users, has_own_cluster_port
+):
+    if has_own_cluster_port:
+        node.paths.probe.unlink()
+        node.write("/etc/apache2-bootstrap/apache2.conf")
+        node.write("/var/www/bootstrap/probe.html")
     node.write("/srv/share/orders")
     for user in users:
         node.start_service(user=user)

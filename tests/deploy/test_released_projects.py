@@ -17,7 +17,7 @@ from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "d328dbdb4d775f67b754bf2fa2ec4ec34302ae50326ee003f4abfdfea3959db8",
+    INSTALLER_ENTRY_MODULE: "d64573c61a8caf75e744cc3172f75d0856a0c4ee51765d4a0c116690f06448af",
     CHECK_ENTRY_MODULE: "4ff1e7efd3b17333097e74fe3fb6c257b5e8a29515cc1efd59bd77ca0fc1205b",
 }
 """The hashes of the bundled programs, recorded here so that their test needs no Git history."""

@@ -94,3 +94,39 @@ def test_new_state_directory_is_refused_and_late_data_stays_reported(tmp_path):
         wait_for_report(is_expected=True)
         run_script(lab, "node1", "rm -r /opt/late")
         wait_for_report(is_expected=False)
+
+
+PACKAGED_SERVER_PROJECT = {
+    "cluster.toml": """\
+setup = ["setup.sh"]
+
+[service]
+units = ["shop"]
+local_directories = []
+""",
+    "setup.sh": """\
+#!/bin/sh
+mkdir -p /usr/local/lib/systemd/system
+cat > /usr/local/lib/systemd/system/shop.service <<END
+[Service]
+User=daemon
+EnvironmentFile=-/etc/default/shop
+ExecStart=+/usr/bin/env \\$DROP /bin/sleep infinity
+ExecStartPost=+/bin/sh -c 'sleep infinity &'
+END
+echo 'DROP=setpriv --reuid=daemon' > /etc/default/shop
+""",
+}
+
+
+@with_no_lab
+def test_file_of_root_counts_only_once_the_server_itself_works_as_root(tmp_path):
+    """Like MariaDB's, the server has a helper that runs as root."""
+    write_tree(tmp_path, PACKAGED_SERVER_PROJECT)
+    with ServiceLab(tmp_path, period_seconds=6).run() as lab:
+        run_script(lab, "node1", "mkdir /srv/dumps; echo a > /srv/dumps/a")
+        assert "/srv/dumps" not in run_cli("check")
+        run_script(lab, "node1", "rm /etc/default/shop; systemctl restart shop")
+        lab.wait_for(
+            "a report", lambda: "data_not_shared" in lab.list_warning_codes("node1"), REPORT_SECONDS
+        )
