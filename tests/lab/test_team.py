@@ -42,6 +42,10 @@ def open_team_lab(tmp_path):
     alice.copy_state()
     alice.environment["PYTHONPATH"] = str(rollout.checkout)  # Its trials are shorter.
     shutil.copytree(rollout.folder, alice.folder, dirs_exist_ok=True)
+    # To these computers the lab is an ordinary cluster, whose file has its name and its timing.
+    config = alice.folder / "cluster.toml"
+    settings = 'name = "lab"\nperiod_seconds = 6'
+    config.write_text(config.read_text().replace('name = "billing"', settings))
     cluster.start_sampling()
     try:
         yield cluster, alice
