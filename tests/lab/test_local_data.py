@@ -106,8 +106,9 @@ local_directories = []
 """,
     "setup.sh": """\
 #!/bin/sh
-mkdir -p /usr/local/lib/systemd/system
-cat > /usr/local/lib/systemd/system/shop.service <<END
+# The unit of a package is not confined.
+echo /usr/lib/systemd/system/shop.service > /var/lib/dpkg/info/shop.list
+cat > /usr/lib/systemd/system/shop.service <<END
 [Service]
 User=daemon
 EnvironmentFile=-/etc/default/shop
