@@ -1,4 +1,4 @@
-"""Lets the operator's own units and cron jobs write only to the places that cluster.toml lists.
+"""Lets the operator's own units write only to the places that cluster.toml lists.
 
 A write elsewhere then fails, instead of being confirmed and staying behind in the next move.
 """
@@ -10,17 +10,11 @@ from pathlib import PurePosixPath
 
 from agent.disk.listed_places import (
     CONFINEMENT_DROP_IN,
-    CRON_CONFINEMENT_PATH,
     EVERYWHERE,
     PLACES_WITHOUT_ENTRY,
     is_inside_any,
 )
-from agent.installer.confinement_scripts import (
-    LINK_MOUNTS_SCRIPT,
-    MOUNT_LINK_COUNT,
-    render_cron_confinement,
-)
-from agent.installer.cron import CRON_LAUNCHER_PATH
+from agent.installer.confinement_scripts import LINK_MOUNTS_SCRIPT, MOUNT_LINK_COUNT
 from agent.installer.description import NodeService
 from agent.installer.mounting_units import does_unit_mount
 from agent.installer.own_units import ANY_CONNECTION, find_own_services
@@ -134,6 +128,4 @@ def render_confinement_files(service: NodeService, shipped: Collection[str]) -> 
         elif drop_in := render_confinement(unit, places):
             texts[LINK_MOUNTS_PATH] = LINK_MOUNTS_SCRIPT
             texts[f"{UNIT_DIR}/{name}.d/{CONFINEMENT_DROP_IN}"] = drop_in
-    if CRON_LAUNCHER_PATH in shipped:
-        texts[CRON_CONFINEMENT_PATH] = render_cron_confinement(places)
     return {path: text.encode() for path, text in texts.items()}

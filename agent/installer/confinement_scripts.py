@@ -1,13 +1,9 @@
-"""The programs that keep shares writable for a confined unit, and that confine a cron job.
+"""The program that keeps shares writable for a confined unit.
 
-Which shares are mounted is known only when a unit or a job starts. The programs then run once for
-each, which would take too long in Python.
+Which shares are mounted is known only when a unit starts. The program then runs once for each
+start, which would take too long in Python.
 """
 
-import shlex
-from collections.abc import Iterable
-
-from agent.disk.listed_places import CRON_JOB_IDENTIFIER, CROSS_DEVICE_ERROR, READ_ONLY_ERROR
 from agent.disk.path_rules import MOUNT_POINT
 
 MOUNT_LINK_COUNT = 32
@@ -83,52 +79,3 @@ for path in "${{!unlinked[@]}}"; do
     free_links=("${{free_links[@]:1}}")
 done
 """
-
-CONFINE_JOB_FUNCTIONS = rf"""
-# Make all local file systems read-only, except for the directories in `writable`.
-restrict_mounts() {{
-    local PATH=/usr/bin:/bin path
-    find_mounts self "${{writable[@]}}"
-    for path in "${{writable[@]}}"; do
-        [[ ! -e $path ]] || mount --no-mtab --rbind "$path" "$path" || return
-    done
-    for path in "${{local_mounts[@]}}"; do
-        # Another mount may hide this one.
-        mount --no-mtab -o remount,bind,ro "$path" 2> /dev/null || [[ $path != / ]] || return
-    done
-}}
-
-# Pass on a job's errors, and log its failed writes, which cron would only send by mail.
-log_failed_writes() {{
-    local PATH=/usr/bin:/bin
-    trap '' TERM
-    # tee must not open cron's file again, or it would overwrite the job's other output.
-    tee -p /dev/fd/3 3>&1 >&2 |
-        grep -aiF -m 20 -e '{READ_ONLY_ERROR}' -e '{CROSS_DEVICE_ERROR}' |
-        logger -t {CRON_JOB_IDENTIFIER}
-}}
-
-run_job() {{
-    restrict_mounts || {{ echo "The cron job could not be confined." >&2 && exit 1; }}
-    exec 4> >(log_failed_writes)
-    "$@" 2>&4 4>&-
-    local exit_code=$?
-    exec 4>&-
-    /usr/bin/timeout 1 /usr/bin/tail --pid=$! -s 0.02 -f /dev/null # A daemon may keep the pipe.
-    exit $exit_code
-}}
-
-# Usage, as root: confine-cron-job COMMAND...
-# COMMAND moves to a variable, or a job that runs `pgrep -f` might find it in this command line.
-if [[ $# != 0 ]]; then
-    CONFINED_COMMAND=${{*@Q}} exec /usr/bin/unshare --mount --propagation slave "$0"
-fi
-eval "set -- $CONFINED_COMMAND"
-unset CONFINED_COMMAND
-run_job "$@"
-"""
-
-
-def render_cron_confinement(writable: Iterable[str]) -> str:
-    """Return a program that does for a command what the confining drop-in does for a unit."""
-    return f"{CONFINEMENT_FUNCTIONS}\nwritable=({shlex.join(writable)})\n{CONFINE_JOB_FUNCTIONS}"

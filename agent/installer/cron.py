@@ -55,9 +55,6 @@ fi
 [ -e /run/bootstrap/starts ] || exit 0
 # This file exists after `active-passive stop`, when an operator may be restoring the data.
 [ ! -e /etc/tmpfiles.d/stop-of-cluster.conf ] || exit 0
-# This program exists unless `local_directories` lets the jobs write everywhere.
-confine=${0%/*}/confine-cron-job
-[ -e "$confine" ] || confine=
 # cron has applied PAM's limits, umask and priority for root, so ask PAM for those of the user.
 limits=
 if [ "$1" != root ]; then
@@ -67,7 +64,7 @@ if [ "$1" != root ]; then
     umask $(echo "$session" | grep -x '0[0-7]*') > /dev/null
     renice $(echo "$session" | sed -n 's/^nice //p') -p $$ > /dev/null 2>&1
 fi
-HOME=$(getent passwd "$1" | cut -d : -f 6) LOGNAME=$1 exec $confine ${limits:+prlimit $limits} \\
+HOME=$(getent passwd "$1" | cut -d : -f 6) LOGNAME=$1 exec ${limits:+prlimit $limits} \\
     /usr/bin/setpriv --reuid="$1" --regid="$(id -g "$1")" --init-groups "$2"
 """
 

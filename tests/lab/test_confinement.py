@@ -1,4 +1,4 @@
-"""The project's own units and jobs can write only where no write stays behind unnoticed.
+"""The project's own units can write only where no write stays behind unnoticed.
 
 tests/agent/scripts/test_confinement.py has the quick tests.
 """
@@ -53,7 +53,7 @@ SHIPPED = {
     "/opt/report": REPORT,
     "/etc/systemd/system/wanted.service": JOB,
     "/etc/init.d/legacy": '#!/bin/sh\n[ "$1" != start ] || /opt/report legacy\nsleep 9999 &\n',
-    "/etc/cron.hourly/wiki": "#!/bin/sh\n/opt/report cron\ntouch /etc/from-cron\nexit 3\n",
+    "/etc/cron.hourly/wiki": "#!/bin/sh\n/opt/report cron\nexit 3\n",
 }
 SETUP = f"""#!/bin/sh -e
 mkdir -p /opt/wiki/uploads {ADDED} '{SHARE}' /mnt/own
@@ -70,7 +70,7 @@ directories = ["/var/lib/wiki"]
 local_directories = ["{LOCAL}", "/home/cache"]
 [service.files]
 """
-CONFINED = ("worker", "job", "echo", "wanted", "legacy", "cron")
+CONFINED = ("worker", "job", "echo", "wanted", "legacy")
 
 
 def write_project(directory):
@@ -86,14 +86,14 @@ def upload(path):
 
 def probe_all_units(lab, node):
     """Run each unit again, and return the places to which it can write."""
-    names = {*CONFINED, "hardened", "strict"}
+    names = {*CONFINED, "hardened", "strict", "cron"}
     script = """
         rm -f /run/probes/*
         systemctl restart worker@1 job wanted legacy hardened strict
         bash -c ': < /dev/tcp/127.0.0.1/7000'
         /etc/cron.hourly/wiki 2>&1 || echo "exit code $?"
     """
-    assert_names(run_script(lab, node, script), "/etc/from-cron", "exit code 3")
+    assert_names(run_script(lab, node, script), "exit code 3")
     lab.wait_for("the socket's job", lambda: succeeds(lab, node, "test -e /run/probes/echo"))
     return {
         name: set(run_script(lab, node, f"cat /run/probes/{name}").splitlines()) for name in names
@@ -104,6 +104,7 @@ def assert_writable(lab, node, added):
     assert probe_all_units(lab, node) == dict.fromkeys(CONFINED, OPEN | added) | {
         "hardened": {"/srv/active", LOCAL, "/run"} | added - {SHARE},
         "strict": {"/run", "/home/cache"},
+        "cron": PLACES,
     }
 
 
@@ -120,7 +121,6 @@ def test_write_to_an_unlisted_place_fails_instead_of_staying_behind(tmp_path, su
         run_script(lab, "node1", "mountpoint /mnt/own")
         for command in ("check", "logs"):
             assert_names(run_cli(command), "'/opt/wiki/uploads/picture'", "`local_directories`")
-        assert_names(run_cli("check"), "'/etc/from-cron'")
 
         # Neither a share nor a directory that is shared by hand needs a `publish`.
         run_script(lab, "node1", f"mount -t tmpfs none '{SHARE}'; touch {ADDED}/old")

@@ -1,4 +1,4 @@
-"""Test which units the installer confines, and run a confined cron job with real mounts.
+"""Test which units the installer confines, and what it lets them write to.
 
 tests/lab/test_confinement.py shows what systemd makes of the drop-ins.
 """
@@ -8,10 +8,9 @@ import shlex
 
 import pytest
 
-from agent.disk.listed_places import CONFINEMENT_DROP_IN, CRON_CONFINEMENT_PATH
+from agent.disk.listed_places import CONFINEMENT_DROP_IN
 from tests.agent.support.disk_nodes import boot_disk_nodes
 from tests.agent.support.installer_node import USER_IDS, InstallerNode
-from tests.support.messages import assert_names
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.getuid() != 0, reason="needs root to mount")]
 
@@ -135,34 +134,11 @@ def test_missing_local_directory_belongs_to_the_unit_that_needs_it(node):
     assert owners == [str(USER_IDS[name]) for name in ("shop", "mysql", "redis")]
 
 
-def test_cron_job_can_write_only_to_listed_places_and_shares(node):
-    node.fake_program("dpkg-query", "echo cron installed")
-    node.shell("""
-        mkdir -p /etc/listed /etc/share /etc/unlisted; mount -t tmpfs none /etc/share
-    """)
-    table = f'{SHOP}\nlocal_directories = ["/etc/listed"]\nfiles = {{ "/etc/cron.d/a" = "a.cron" }}'
-    node.install(table, {"shop.service": PLAIN, "a.cron": "@daily root true\n"})
-    job = "touch /etc/listed/a /etc/share/a /etc/unlisted/a; exit 3"
-    output = node.shell(f"{CRON_CONFINEMENT_PATH} sh -c '{job}'", code=3)
-    assert_names(output, "/etc/unlisted/a", "Read-only file system")
-    node.shell("ls /etc/listed/a /etc/share/a; mkdir /etc/unlisted/a")
-
-
-def test_confined_cron_job_keeps_all_its_output_for_the_mail(node):
+def test_cron_job_writes_wherever_its_user_may_but_only_while_the_service_may_start(node):
     node.fake_program("dpkg-query", "echo cron installed")
     table = f'{SHOP}\nfiles = {{ "/etc/cron.d/a" = "a.cron" }}'
-    node.install(table, {"shop.service": PLAIN, "a.cron": "@daily root true\n"})
-    # Debian's cron collects both streams in one file.
-    job = "echo report; echo failure >&2; sleep 0.3; echo summary"
-    node.shell(f"{CRON_CONFINEMENT_PATH} sh -c '{job}' > /run/mail 2>&1")
-    assert sorted(node.read("/run/mail").split()) == ["failure", "report", "summary"]
-
-
-def test_no_wrapper_of_a_confined_cron_job_shows_its_paths_to_pgrep(node):
-    node.fake_program("dpkg-query", "echo cron installed")
-    table = f'{SHOP}\nfiles = {{ "/etc/cron.d/a" = "a.cron" }}'
-    node.install(table, {"shop.service": PLAIN, "a.cron": "@daily root true\n"})
-    job = """sh -c 'echo "$0"; cat /proc/$PPID/cmdline' "the job's name" """
-    name, wrapper = node.shell(f"{CRON_CONFINEMENT_PATH} {job}").split("\n", 1)
-    assert name == "the job's name"
-    assert wrapper.split("\0") == ["/bin/bash", "-p", CRON_CONFINEMENT_PATH, ""]
+    node.install(table, {"shop.service": PLAIN, "a.cron": "@daily root touch /etc/backup\n"})
+    launch = node.read("/etc/cron.d/a").rpartition(" exec ")[2].strip()
+    node.shell("mount --bind $(command -v systemctl) /usr/bin/systemctl; mkdir -p /run/bootstrap")
+    node.shell(f"rm -f /run/bootstrap/starts; {launch} in-scope; test ! -e /etc/backup")
+    node.shell(f"touch /run/bootstrap/starts; {launch} in-scope; test -e /etc/backup")
