@@ -2,14 +2,14 @@
 
 import re
 
-OLDEST_SUPPORTED_VERSION = (0, 17, 1)
-UPGRADE_NOTE = '"Upgrade from 0.17.0 or older" in CHANGELOG.md'
+OLDEST_SUPPORTED_VERSION = (0, 18, 0)
+UPGRADE_NOTE = '"Upgrade from 0.17.1 or older" in CHANGELOG.md'
 # These two texts have no final period.
 UPGRADE_STEP = (
-    "First publish with version 0.17.1 (commit a063d344), and wait until all nodes run it. See"
-    f" {UPGRADE_NOTE}"
+    "First publish with version 0.18.0 (commit dc0e7ac5), and wait until its rollout has succeeded"
+    f" on all nodes. See {UPGRADE_NOTE}"
 )
-UNCHECKED_NODES_ADVICE = f"If a node has never run version 0.17.1 or later, see {UPGRADE_NOTE}"
+UNCHECKED_NODES_ADVICE = f"If a node has never run version 0.18.0 or later, see {UPGRADE_NOTE}"
 
 
 def is_version_too_old(version: str) -> bool:

@@ -1,4 +1,4 @@
-"""A cluster that is older than 0.17.1 is refused, and the refusal names the step to take."""
+"""A cluster that is older than 0.18.0 is refused, and the refusal names the step to take."""
 
 import shutil
 import time
@@ -28,7 +28,7 @@ from tests.support.messages import assert_names
 cluster = fake_cluster.cluster
 nodes = held_nodes.nodes
 
-STEP = ("0.17.1", "a063d344", "Upgrade from 0.17.0 or older")
+STEP = ("0.18.0", "dc0e7ac5", "Upgrade from 0.17.1 or older")
 WAYS_TO_PUBLISH = pytest.mark.parametrize("to_directory", [False, True], ids=["cluster", "--to"])
 
 
@@ -54,7 +54,7 @@ def publish_agent(cluster, version):
 def report_versions(cluster, **versions):
     build_status = cluster.extra_status
     cluster.extra_status = lambda name: (
-        build_status(name) | {"version": versions.get(name, "0.17.1")}
+        build_status(name) | {"version": versions.get(name, "0.18.0")}
     )
 
 
@@ -80,14 +80,14 @@ def refuse(cluster, *arguments):
 
 @WAYS_TO_PUBLISH
 def test_old_site_is_refused_even_if_no_node_answers(cluster, to_directory):
-    publish_agent(cluster, b"0.17.0")
+    publish_agent(cluster, b"0.17.1")
     silence(cluster, *cluster.sites.nodes)
-    assert "version 0.17.0" in refuse(cluster, *list_publish_arguments(cluster, to_directory))
+    assert "version 0.17.1" in refuse(cluster, *list_publish_arguments(cluster, to_directory))
 
 
 @WAYS_TO_PUBLISH
-def test_node_that_has_missed_0_17_1_is_named(cluster, to_directory):
-    publish_agent(cluster, b"0.17.1")
+def test_node_that_has_missed_0_18_0_is_named(cluster, to_directory):
+    publish_agent(cluster, b"0.18.0")
     report_versions(cluster, node3="0.9.0")
     error = refuse(cluster, *list_publish_arguments(cluster, to_directory))
     assert [name in error for name in ("node1", "node2", "node3")] == [False, False, True]
@@ -105,7 +105,7 @@ def test_site_from_before_signed_releases_is_refused(cluster, to_directory, code
 
 @pytest.mark.parametrize("silent", [(), ("node2",)], ids=["all answer", "one is silent"])
 def test_upgrade_names_only_the_nodes_that_it_could_not_check(cluster, silent):
-    publish_agent(cluster, b"0.17.1")
+    publish_agent(cluster, b"0.18.0")
     report_versions(cluster)
     silence(cluster, *silent)
     output = cluster.run_checked(*list_publish_arguments(cluster, to_directory=True))
@@ -115,18 +115,18 @@ def test_upgrade_names_only_the_nodes_that_it_could_not_check(cluster, silent):
 
 
 def test_damaged_agent_on_the_site_does_not_prevent_its_replacement(cluster):
-    publish_agent(cluster, b"0.17.1")
+    publish_agent(cluster, b"0.18.0")
     open_site(cluster).write(get_agent_path(cluster.read_release().agent_file.sha256), b"cut off")
     cluster.run_checked(*list_publish_arguments(cluster, to_directory=True))
     assert cluster.read_release().files == describe_agent_files(AGENT)
 
 
 def test_old_cluster_can_still_be_drained(cluster):
-    publish_agent(cluster, b"0.17.0")
-    report_versions(cluster, node1="0.17.0", node2="0.17.0", node3="0.17.0")
+    publish_agent(cluster, b"0.17.1")
+    report_versions(cluster, node1="0.17.1", node2="0.17.1", node3="0.17.1")
     cluster.run_checked("drain", "node1")
     assert cluster.read_release().drained == ["node1"]
-    assert cluster.read_release().files == describe_agent_files(make_agent(b"0.17.0"))
+    assert cluster.read_release().files == describe_agent_files(make_agent(b"0.17.1"))
 
 
 @pytest.mark.usefixtures("nodes")
@@ -134,17 +134,17 @@ def test_old_cluster_can_still_be_drained(cluster):
 @pytest.mark.parametrize("is_site_old", [True, False], ids=["site", "node"])
 def test_commands_that_would_misread_old_agents_refuse_them(cluster, command, is_site_old):
     if is_site_old:
-        publish_agent(cluster, b"0.17.0")
+        publish_agent(cluster, b"0.17.1")
     else:
-        report_versions(cluster, node2="0.17.0")
+        report_versions(cluster, node2="0.17.1")
     refuse(cluster, *command.split())
 
 
 def test_lab_up_refuses_an_old_lab_before_it_touches_this_computer(cluster, monkeypatch):
-    publish_agent(cluster, b"0.17.0")
+    publish_agent(cluster, b"0.17.1")
     monkeypatch.setattr(life_cycle, "LAB_STATE_DIR", cluster.state)
     monkeypatch.setattr(cloud_services, "LAB_SITE_DIR", open_site(cluster).path)
     monkeypatch.setattr(life_cycle, "network", None)  # The first step of a lab needs this module.
     with pytest.raises(CommandError) as refusal:
         life_cycle.bring_up_lab(Lab(build_lab_plan()))
-    assert_names(str(refusal.value), "version 0.17.0", *STEP)
+    assert_names(str(refusal.value), "version 0.17.1", *STEP)
