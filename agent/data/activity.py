@@ -72,7 +72,7 @@ def list_root_cgroups(processes: Iterable[ServiceProcess]) -> Iterator[tuple[str
 def list_open_files(root: Path, pid: str) -> Iterator[tuple[Path, str]]:
     """Yield the link in /proc and the path of each file that a process has open for writing.
 
-    The agent's sandbox hides these, so only `check` and the command see them.
+    The agent's sandbox hides these, so the agent has to ask from outside of it.
     """
     with contextlib.suppress(OSError), os.scandir(root / "proc" / pid / "fd") as entries:
         for entry in itertools.islice(entries, MAX_INSPECTED_DESCRIPTORS):

@@ -6,11 +6,11 @@ import os
 import re
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from agent.data.mount_table import list_foreign_mounts, read_mount_table
-from agent.disk.listed_places import PLACES_WITHOUT_ENTRY
+from agent.disk.listed_places import HOME_CACHES, PLACES_WITHOUT_ENTRY
 
 STATE_PARENTS = ("/var/lib/private", "/var/lib", "/var/spool")
 """Each directory in one of these holds the state of one program."""
@@ -53,7 +53,8 @@ SYSTEM_PLACES = (
 UNWALKED_PLACES = ("/usr/share", "/usr/local/lib", "/usr/local/include")
 """These have tens of thousands of files that never change. Data there needs other evidence."""
 SCRATCH_NAME_PATTERN = re.compile(
-    r"__pycache__|\.cache|\.ssh|\.gnupg|\.lesshst|\.viminfo|\.wget-hsts|\.\w+_history"
+    "".join(f"{re.escape(name)}|" for name in HOME_CACHES)
+    + r"__pycache__|\.ssh|\.lesshst|\.viminfo|\.wget-hsts|\.\w+_history"
     r"|\.sudo_as_admin_successful|swap(file|\.img)|DATALOSS_WARNING_README\.txt|.*\.(pid|pyc)"
 )
 """Matches what Python, logins and Azure's agent write wherever they happen to work."""
@@ -74,10 +75,11 @@ class LocalDisk:
     def __init__(self, root: Path, excluded: Iterable[str], seconds: float = math.inf) -> None:
         self.prefix = str(root).rstrip("/")
         self.mounts = read_mount_table(root)
-        foreign = list_foreign_mounts(root, self.mounts)
-        self.excluded = {*excluded, *foreign, *PLACES_WITHOUT_ENTRY, *SYSTEM_PLACES}
+        self.foreign_mounts = list_foreign_mounts(root, self.mounts)
+        self.excluded = {*excluded, *self.foreign_mounts, *PLACES_WITHOUT_ENTRY, *SYSTEM_PLACES}
         self.deadline = time.monotonic() + seconds
         self.is_overdue = False
+        self.unvisited: deque[str] = deque()  # A later walk can resume at these directories.
 
     def locate(self, path: str) -> Path:
         """Return where this process sees a path of the node."""
@@ -93,11 +95,23 @@ class LocalDisk:
             return self.locate(path).lstat()
         return None
 
-    def walk(self, visit: Callable[[str, os.DirEntry[str]], bool], top: str = "/") -> None:
+    def end_walk(self) -> None:
+        """Let the current walk visit no further entry."""
+        self.deadline = -math.inf
+
+    def walk(
+        self,
+        visit: Callable[[str, os.DirEntry[str]], bool],
+        top: str = "/",
+        resume_at: Sequence[str] = (),
+    ) -> None:
         """Visit each entry, the likeliest first. Enter a directory if `visit` returns True."""
         first = STATE_PARENTS if top == "/" else ()
         skipped = {*self.excluded, *UNWALKED_PLACES, *first}
-        queue = deque([*(name for name in first if not self.is_excluded(name)), top])
+        queue = deque(name for name in resume_at if not self.is_excluded(name))
+        if not queue:
+            queue = deque([*(name for name in first if not self.is_excluded(name)), top])
+        self.unvisited = queue
         start = len(self.prefix)
         while queue:
             directory = self.prefix + queue.popleft()

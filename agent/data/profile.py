@@ -1,6 +1,6 @@
 """Collect what the installed units, packages and accounts tell about the service's data.
 
-The installer, the agent and the command all read these files, also on a node of the last release.
+The installer and the agent both read these files.
 """
 
 import contextlib
@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from agent.data.mount_table import LOCAL_FILE_SYSTEMS
-from agent.disk.listed_places import CRON_CONFINEMENT_PATH
+from agent.disk.listed_places import list_places_without_entry
 from agent.installer.description import CHECK_UNIT, DESCRIPTION_NAME
 from agent.installer.state_files import STATE_DIR
 from agent.util.files import read_optional_text
@@ -29,11 +29,15 @@ UNIT_QUERY_SECONDS = 30
 SEARCH_PROPERTIES = (
     "Id,FragmentPath,SourcePath,DropInPaths,Type,User,DynamicUser,ProtectSystem,StateDirectory,"
     "ReadWritePaths,WorkingDirectory,ExecStart,Environment,Where,Wants,Requires,BindsTo,"
-    "OnSuccess,OnFailure,ConsistsOf,Triggers"
+    "Upholds,OnSuccess,OnFailure,ConsistsOf,Triggers"
 )
 GENERIC_USER_IDS = frozenset({0, 65534})  # root and nobody own the files of many programs.
 STATE_PATH_PATTERN = re.compile(r"/var/(?:lib|spool)/[\w+-][\w.+-]*")
-MENTIONED_PATH_PATTERN = re.compile(r"(?:/[\w.+-]+){2,}|/root\b")
+MENTIONED_PATH_PATTERN = re.compile(r"(?:/[\w.+-]+){2,}")
+CRON_USER_PATTERN = re.compile(r"/run-cron-job (\S+) ")
+PROGRAM_PATTERN = re.compile(r"argv\[\]=(\S+)(?: (/\S+))?")
+"""Matches a command's program, and the script that it may get as its first argument."""
+SCRIPT_SUFFIXES = (".cjs", ".dll", ".js", ".mjs", ".php", ".pl", ".py", ".rb", ".sh")
 WORD_PATTERN = re.compile(r"[\w-]+")
 WRITABLE_SETTING_PATTERN = re.compile(r"^\s*ReadWrite(?:Paths|Directories)\s*=(.*)", re.MULTILINE)
 
@@ -51,18 +55,18 @@ class ServiceProfile(NamedTuple):
     writer_ids: frozenset[int]
     """These and all other accounts that an installation has created."""
     homes: frozenset[str]
-    created_directories: frozenset[str]
-    """The directories that an installation has created for others than root to write to."""
+    places_without_entry: frozenset[str]
     leftovers: frozenset[str]
     """The directories that exist only because of other versions. Their owner says nothing."""
     code_directories: frozenset[str]
     """The directories with files of the version. The shared disk would hide those."""
     mount_points: frozenset[str]
     """The network shares that the service's own units mount."""
-    names: frozenset[str]
+    programs: frozenset[str]
+    """The files that the units run. A setup script may have installed them."""
     mentioned_paths: frozenset[str]
-    """The owner does not identify what root writes, but a unit's name or settings may."""
-    has_unconfined_cron_jobs: bool
+    """The paths in the settings of the units, and in the commands of the cron jobs."""
+    cron_users: frozenset[str]
 
 
 def read_json_object(path: Path) -> dict[str, Any]:
@@ -93,7 +97,7 @@ def list_started_units(unit: ShownUnit) -> set[str]:
     def read(*keys: str) -> set[str]:
         return {name for key in keys for name in unit.get(key, "").split()}
 
-    names = read("Wants", "Requires", "BindsTo", "OnSuccess", "OnFailure")
+    names = read("Wants", "Requires", "BindsTo", "Upholds", "OnSuccess", "OnFailure")
     if not is_own_unit(unit):
         names = {name for name in names if name in read("ConsistsOf") or name.endswith(".mount")}
     return {name for name in names | read("Triggers") if name.endswith(STARTED_SUFFIXES)}
@@ -135,17 +139,28 @@ def list_writable_paths(root: Path, unit: ShownUnit) -> set[str]:
     return shown - (added_entries - own_entries)
 
 
-def list_declared_places(root: Path, unit: ShownUnit) -> Iterator[tuple[str, str]]:
-    """Yield each place that a unit asks to write to, with the evidence."""
+def list_declared_places(root: Path, unit: ShownUnit) -> Iterator[str]:
+    """Yield each place that a unit asks to write to."""
     parent = "/var/lib/private" if unit.get("DynamicUser") == "yes" else "/var/lib"
     for name in unit.get("StateDirectory", "").split():
-        yield f"{parent}/{name.partition(':')[0]}", "declared"
+        yield f"{parent}/{name.partition(':')[0]}"
     for entry in list_writable_paths(root, unit):
         path = os.path.normpath(entry.lstrip("-+"))
         # With "-", a package's unit allows for places that only some configurations have.
         is_optional = entry.startswith("-") and not is_own_unit(unit)
-        if path.startswith("/"):  # The rest of a path with a space does not.
-            yield path, "writable" if is_optional else "declared"
+        if path.startswith("/") and not is_optional:  # The rest of a path with a space does not.
+            yield path
+
+
+def list_programs(units: Iterable[ShownUnit]) -> frozenset[str]:
+    """Return the programs that the units start, and the scripts that they pass to those."""
+    programs = set()
+    for unit in units:
+        for program, argument in PROGRAM_PATTERN.findall(unit.get("ExecStart", "")):
+            programs.add(program)
+            if argument.endswith(SCRIPT_SUFFIXES):
+                programs.add(argument)
+    return frozenset(programs)
 
 
 def read_server_packages(root: Path, units: Iterable[ShownUnit]) -> Iterator[tuple[str, str]]:
@@ -191,11 +206,10 @@ def read_setup_script(root: Path) -> str:
     return read_optional_text(root / "etc/bootstrap/setup" / name) or ""
 
 
-def read_unconfined_cron_files(root: Path) -> str:
-    """Return the text of the version's cron files, or "" if their jobs are confined."""
-    if (root / CRON_CONFINEMENT_PATH[1:]).exists():
-        return ""
-    names = (name for name in read_installed_files(root) if name.startswith("/etc/cron"))
+def read_cron_files(root: Path) -> str:
+    """Return the text of the version's cron files, and of the scripts that have their commands."""
+    prefixes = ("/etc/cron", "/usr/local/lib/active-passive/cron/")
+    names = (name for name in read_installed_files(root) if name.startswith(prefixes))
     return "\n".join(read_optional_text(root / name[1:]) or "" for name in names)
 
 
@@ -231,9 +245,7 @@ def read_service_profile(root: Path) -> ServiceProfile:
         name: "packaged" for texts in packages for name in list_packaged_places(root, *texts)
     }
     for unit in units:
-        for path, evidence in list_declared_places(root, unit):
-            if evidence == "declared" or path not in known_places:
-                known_places[path] = evidence
+        known_places |= dict.fromkeys(list_declared_places(root, unit), "declared")
 
     package_scripts = "\n".join(scripts for _, scripts in packages)
     accounts = read_json_object(root / STATE_DIR / "accounts.json")
@@ -255,15 +267,18 @@ def read_service_profile(root: Path) -> ServiceProfile:
         for unit in units
         for key in ("ExecStart", "Environment", "WorkingDirectory")
     )
-    cron_files = read_unconfined_cron_files(root)
-    services = [unit["Id"] for unit in units if unit["Id"].endswith(".service")]
+    cron_files = read_cron_files(root)
+    cron_users = frozenset(CRON_USER_PATTERN.findall(cron_files))
+    homes = [home for _, _, home in rows]
     return ServiceProfile(
         units=units,
         known_places=known_places,
         owner_ids=resolve(owners),
-        writer_ids=resolve(owners | created),
-        homes=frozenset(home for _, _, home in rows if home.startswith("/home/")),
-        created_directories=frozenset(places.get("created", ())),
+        writer_ids=resolve(owners | created | cron_users),
+        homes=frozenset(home for home in homes if home.startswith("/home/")),
+        places_without_entry=frozenset(
+            list_places_without_entry((unit["Id"] for unit in units), homes)
+        ),
         leftovers=list_leftovers(root, places, package_scripts),
         code_directories=list_code_directories(root),
         mount_points=frozenset(
@@ -271,7 +286,7 @@ def read_service_profile(root: Path) -> ServiceProfile:
             for unit in units
             if unit.get("Where", "/") != "/" and unit.get("Type") not in LOCAL_FILE_SYSTEMS
         ),
-        names=frozenset(re.split("[@.]", name)[0] for name in services),
+        programs=list_programs(units),
         mentioned_paths=frozenset(MENTIONED_PATH_PATTERN.findall(f"{settings} {cron_files}")),
-        has_unconfined_cron_jobs=bool(cron_files),
+        cron_users=cron_users,
     )

@@ -1,29 +1,40 @@
 """Remember the places that searches have found, because a node may have the only copy."""
 
 import os
+import stat
+from collections.abc import Collection
 from pathlib import Path, PurePosixPath
 from typing import Annotated, NamedTuple
 
 from agent.data.local_disk import LocalDisk
-from agent.data.profile import read_installed_description
+from agent.data.profile import GENERIC_USER_IDS, read_installed_description
+from agent.data.root_files import OPERATOR_TREES
 from agent.data.search import (
     MAX_UNLISTED_PLACES,
     describe_lists,
     list_node_directories,
     read_start_of_use,
 )
-from agent.data.unlisted import UnlistedData, UnlistedPlace, select_outermost_places
+from agent.data.unlisted import GUESSED, UnlistedData, UnlistedPlace, select_outermost_places
 from agent.disk.directories_conf import read_directories_conf
-from agent.disk.listed_places import is_inside_any
+from agent.disk.listed_places import is_inside_any, list_places_without_entry
+from agent.util.files import read_optional_text
 
 DATA_SEARCH_SECONDS = 10
+PLACE_SEARCH_SECONDS = 40
+EVIDENCE_OF_FILES = ("written", "writable", "open", GUESSED)
+"""This evidence ends with the files. All other evidence also holds for an empty directory."""
+EVIDENCE_OF_OWNER = ("written", "writable")
+"""This evidence is certain only while one of the files is not root's."""
 
 
 class RememberedPlace(NamedTuple):
-    """A place that a search has found. It is gone once no file in it is newer than `since`."""
+    """A place that a search has found. Only its files that are newer than `since` are data."""
 
     place: Annotated[UnlistedPlace, "place"]
     since: Annotated[float, "since"] = 0.0
+    # While this file is there, nothing else needs to be read to know that the place has data.
+    sample: Annotated[str, "sample"] = ""
 
 
 class DataRecord(NamedTuple):
@@ -41,37 +52,81 @@ def read_node_lists(root: Path) -> UnlistedData:
     return describe_lists(root, directories, description.get("local_directories", ()))
 
 
-def has_remaining_data(root: Path, remembered: RememberedPlace) -> bool:
-    """Return whether the node's own disk still has the files for which a place was reported."""
-    path = remembered.place.path
-    if is_inside_any(PurePosixPath(path), map(str, read_directories_conf(root).stale_local_copies)):
-        return False
-    files: list[str] = []
+def find_sample(root: Path, remembered: RememberedPlace) -> str | None:
+    """Return one of the files for which a place was reported, None if none is left, or else ""."""
+    disk = LocalDisk(root, list_node_directories(root), PLACE_SEARCH_SECONDS)
+    ignored_owners = GENERIC_USER_IDS if remembered.place.evidence in EVIDENCE_OF_OWNER else ()
+    samples: list[str] = []
+
+    def is_data(status: os.stat_result | None) -> bool:
+        if not status or not stat.S_ISREG(status.st_mode):
+            return False
+        return status.st_mtime > remembered.since and status.st_uid not in ignored_owners
 
     def visit(name: str, entry: os.DirEntry[str]) -> bool:
-        is_file = not files and entry.is_file(follow_symlinks=False)
-        if is_file and entry.stat(follow_symlinks=False).st_mtime > remembered.since:
-            files.append(name)
-        return not files
+        if not samples and is_data(entry.stat(follow_symlinks=False)):
+            samples.append(name)
+            disk.end_walk()
+        return True
 
-    disk = LocalDisk(root, list_node_directories(root), DATA_SEARCH_SECONDS)
-    disk.walk(visit, path)
-    return bool(files) or disk.is_overdue
+    if remembered.sample and is_data(disk.read_status(remembered.sample)):
+        return remembered.sample
+    disk.walk(visit, remembered.place.path)
+    if samples:
+        return samples[0] if samples[0].isprintable() else ""
+    return "" if disk.is_overdue else None
+
+
+def needs_no_entry(root: Path, place: UnlistedPlace) -> bool:
+    """Return whether a remembered place is none that a search would report today."""
+    if place.evidence == GUESSED and f"{place.path}/".startswith(OPERATOR_TREES):
+        return True
+    if place.evidence in ("open", "volume"):  # These count in /var/log and /var/lib/containers too.
+        return False
+    units = (read_optional_text(root / "etc/bootstrap/service") or "").split()
+    units += read_installed_description(root).get("units", ())
+    return is_inside_any(PurePosixPath(place.path), list_places_without_entry(units, ()))
+
+
+def confirm_place(
+    root: Path, remembered: RememberedPlace, *, may_be_empty: bool
+) -> RememberedPlace | None:
+    """Return a remembered place with the evidence that is left of it, or None if none is."""
+    place = remembered.place
+    stale_copies = map(str, read_directories_conf(root).stale_local_copies)
+    if is_inside_any(PurePosixPath(place.path), stale_copies) or needs_no_entry(root, place):
+        return None
+    if (sample := find_sample(root, remembered)) is not None:
+        return remembered._replace(sample=sample)
+    if place.evidence in EVIDENCE_OF_OWNER:
+        guess = remembered._replace(place=place._replace(evidence=GUESSED))
+        return confirm_place(root, guess, may_be_empty=False)
+    if place.evidence in EVIDENCE_OF_FILES or not may_be_empty:
+        return None
+    return remembered._replace(sample="") if (root / place.path[1:]).exists() else None
+
+
+def confirm_places(
+    root: Path, record: DataRecord, may_be_empty: Collection[str]
+) -> tuple[RememberedPlace, ...]:
+    """Return the remembered places that still have data, or that exist and may be empty."""
+    confirmed = (
+        confirm_place(root, each, may_be_empty=each.place.path in may_be_empty)
+        for each in record.places
+    )
+    return tuple(each for each in confirmed if each)
 
 
 def update_places(
     root: Path, record: DataRecord, found: UnlistedData
 ) -> tuple[RememberedPlace, ...]:
     """Return the places that a search has found, and the earlier ones that still have data."""
-    places = {
-        each.place.path: each
-        for each in record.places
-        if each.place.path in found.paths or has_remaining_data(root, each)
-    }
+    places = {each.place.path: each for each in confirm_places(root, record, found.paths)}
     for place in found.places:
-        since = read_start_of_use(root) if place.evidence == "written" else 0.0
+        since = read_start_of_use(root) if place.evidence in ("written", GUESSED) else 0.0
         earlier = places.get(place.path, RememberedPlace(place, since))
-        places[place.path] = RememberedPlace(place, min(since, earlier.since))
+        if place.is_certain or not earlier.place.is_certain:
+            places[place.path] = RememberedPlace(place, min(since, earlier.since), earlier.sample)
     return tuple(places.values())
 
 
@@ -83,4 +138,5 @@ def select_unlisted(
     data = data.compare_with(lists.directories, lists.local_directories)
     shared = list_node_directories(root)
     unlisted = [each for each in data.places if not is_inside_any(PurePosixPath(each.path), shared)]
-    return data._replace(places=tuple(unlisted[:MAX_UNLISTED_PLACES]))
+    unlisted.sort(key=lambda place: not place.is_certain)
+    return data._replace(places=tuple(sorted(unlisted[:MAX_UNLISTED_PLACES])))

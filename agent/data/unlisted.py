@@ -7,6 +7,7 @@ from typing import Annotated, NamedTuple
 
 from agent.disk.listed_places import EVERYWHERE, is_inside_any
 
+GUESSED = "guessed"
 EVIDENCE_TEXTS = {
     "declared": "a unit names it in StateDirectory= or ReadWritePaths=",
     "packaged": "the package of a server keeps its state there",
@@ -14,6 +15,8 @@ EVIDENCE_TEXTS = {
     "writable": "the service may write to it",
     "volume": "a container has it as a volume",
     "written": "the service has written to it",
+    "open": "the service has had a file in it open for writing",
+    GUESSED: "root has written to it, perhaps for the service",
 }
 
 
@@ -23,6 +26,11 @@ class UnlistedPlace(NamedTuple):
     path: Annotated[str, "path"]
     evidence: Annotated[str, "evidence"]  # This is a key of `EVIDENCE_TEXTS`.
     can_be_shared: Annotated[bool, "shareable"] = True
+
+    @property
+    def is_certain(self) -> bool:
+        """Whether the place may refuse a version or hold up a move. A guess only warns."""
+        return self.evidence != GUESSED
 
 
 class UnlistedData(NamedTuple):
@@ -57,17 +65,23 @@ class UnlistedData(NamedTuple):
 def select_outermost_places(places: Iterable[UnlistedPlace]) -> tuple[UnlistedPlace, ...]:
     """Return the places in order, without those that another one would take to the shared disk."""
     by_path = {place.path: place for place in places}
-    shareable = {path for path, place in by_path.items() if place.can_be_shared}
-    return tuple(
-        place
-        for path, place in sorted(by_path.items())
-        if shareable.isdisjoint(map(str, PurePosixPath(path).parents))
-    )
+
+    def is_covered(place: UnlistedPlace) -> bool:
+        parents = (by_path.get(str(name)) for name in PurePosixPath(place.path).parents)
+        return any(
+            parent and parent.can_be_shared and (parent.is_certain or not place.is_certain)
+            for parent in parents
+        )
+
+    return tuple(place for _, place in sorted(by_path.items()) if not is_covered(place))
 
 
 def format_lines_to_paste(data: UnlistedData) -> list[str]:
     """Return the lines of `[service]` that list all places, in `directories` if that can be."""
-    shared = [place.path for place in data.places if place.can_be_shared]
+    shareable = [place.path for place in data.places if place.can_be_shared]
+    shared = [
+        path for path in shareable if not is_inside_any(PurePosixPath(path).parent, shareable)
+    ]
     local = [place.path for place in data.places if not place.can_be_shared]
     # Nothing may be listed inside a shared directory, or at systemd's link to a dynamic user's.
     replaced = [*shared, *(path.replace("/var/lib/private/", "/var/lib/") for path in shared)]

@@ -1,7 +1,8 @@
 """Reports the data that the service has left on this node's own disk, outside of both lists.
 
 The active node searches at intervals, and once more after its turn. The node remembers what it has
-found, also across a reboot, because it may have the only copy.
+found, also across a reboot, because it may have the only copy. Each pass checks whether those files
+are still there, so that a refusal soon ends with its cause.
 """
 
 import functools
@@ -15,6 +16,7 @@ from agent.data.profile import ServiceProfile, read_installed_description, read_
 from agent.data.record import (
     DATA_SEARCH_SECONDS,
     DataRecord,
+    confirm_places,
     read_node_lists,
     select_unlisted,
     update_places,
@@ -24,9 +26,11 @@ from agent.data.unlisted import UnlistedData, format_lines_to_paste
 from agent.disk.directories_conf import list_shared_directories
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
+from agent.service.outside_sandbox import capture_outside_sandbox
 from agent.service.records import is_setup_unfinished
 from agent.util.background import BackgroundWorker
 from agent.util.clocks import read_raw_clock
+from agent.util.files import write_atomic
 from agent.util.node_warning import PUBLISH_COMMAND, NodeWarning
 from agent.util.paths import Paths
 from agent.util.state_file import StateFile
@@ -50,6 +54,8 @@ class DataReport(NamedTuple):
 
 UNSAVED_DATA_REPORTS: dict[Path, tuple[DataRecord, DataReport]] = {}
 """A slow search ends only after the pass of the main loop that has started it."""
+UNSEARCHED_DIRECTORIES: dict[tuple[Path, bool], list[str]] = {}
+"""A search that has run out of time leaves these for the next one, by root and role."""
 
 
 def may_service_run(paths: Paths) -> bool:
@@ -69,12 +75,37 @@ def read_cached_profile(root: Path, _installation: str) -> ServiceProfile:
     return read_service_profile(root)
 
 
-def search_node(paths: Paths) -> UnlistedData:
-    """Return the places that the installed version does not list. Raises `OSError`."""
+def query_open_files(paths: Paths, pids: list[str]) -> list[str]:
+    """Return the files that some processes have open for writing, or none if systemd is busy."""
+    root = str(paths.root).rstrip("/")
+    directories = [f"{root}/proc/{pid}/fd/" for pid in pids]
+    try:
+        output = capture_outside_sandbox(
+            "list-open-files.service",
+            "list the open files of the service",
+            paths.runtime_dir / "open-files.said",
+            *("find", *directories, "-ignore_readdir_race"),
+            *("-type", "l", "-perm", "-u+w", "-printf", r"%l\n"),  # This is the mode of opening.
+        )
+    except OSError:  # A process may have ended. The next search asks again.
+        return []
+    return [line.removeprefix(root) for line in output.splitlines()]
+
+
+def search_node(paths: Paths) -> tuple[UnlistedData, bool]:
+    """Return the places that the installed version does not list, and whether more is to search.
+
+    Raises `OSError`.
+    """
     root = Path(paths.root)
     profile = read_cached_profile(root, identify_installation(paths))
-    search = DataSearch(root, profile, read_node_lists(root), DATA_SEARCH_SECONDS)
-    return search.run(has_served=True)
+    query = functools.partial(query_open_files, paths)
+    search = DataSearch(root, profile, read_node_lists(root), DATA_SEARCH_SECONDS, query)
+    # The search after a turn must cover the whole disk once more.
+    key = (root, may_service_run(paths))
+    found = search.run(has_served=True, resume_at=UNSEARCHED_DIRECTORIES.pop(key, ()))
+    UNSEARCHED_DIRECTORIES[key] = list(search.disk.unvisited)
+    return found, bool(search.disk.unvisited)
 
 
 def describe_unlisted_data(data: UnlistedData) -> NodeWarning:
@@ -85,6 +116,26 @@ def describe_unlisted_data(data: UnlistedData) -> NodeWarning:
         f"the service has files in {', '.join(data.paths)}, which a failover leaves behind",
         f"set {lines} in [service], and run {PUBLISH_COMMAND}",
     )
+
+
+def describe_guessed_data(data: UnlistedData) -> NodeWarning:
+    """Return the warning about files of root that may be the service's."""
+    lines = " and ".join(format_lines_to_paste(data))
+    return NodeWarning(
+        "data_not_shared",
+        f"root has written files in {', '.join(data.paths)}, which a failover leaves behind",
+        f"if they are the service's data, set {lines} in [service], and run {PUBLISH_COMMAND};"
+        " otherwise move them to /root or /var/backups, or list them in local_directories",
+    )
+
+
+def make_data_report(root: Path, record: DataRecord, lists: UnlistedData) -> DataReport:
+    """Return what to publish. Only certain places are published as data, on which commands act."""
+    data = select_unlisted(root, record.places, lists)
+    certain = data._replace(places=tuple(place for place in data.places if place.is_certain))
+    if certain.places:
+        return DataReport(certain, describe_unlisted_data(certain))
+    return DataReport(warning=describe_guessed_data(data) if data.places else None)
 
 
 def are_shared_directories_unused(paths: Paths) -> bool:
@@ -104,7 +155,7 @@ def find_unused_directories(paths: Paths) -> NodeWarning | None:
     """
     if not are_shared_directories_unused(paths):
         return None
-    found = search_node(paths)
+    found, _ = search_node(paths)
     if not found.places or not are_shared_directories_unused(paths):
         return None
     return NodeWarning(
@@ -118,22 +169,25 @@ def find_unused_directories(paths: Paths) -> NodeWarning | None:
 def review_local_data(paths: Paths, record: DataRecord) -> tuple[DataRecord, DataReport]:
     """Search if the service has run. Return what to remember and to publish. Raises `OSError`."""
     root = Path(paths.root)
-    description = read_installed_description(root)
     is_installed = not is_setup_unfinished(paths)
-    if is_installed and not description:
+    if is_installed and not read_installed_description(root):
         return DataRecord(), DataReport(warning=find_unused_directories(paths))
     found = read_node_lists(root)
     is_search_owed = record.is_search_owed
     if is_search_owed and is_installed:
-        is_search_owed = may_service_run(paths)
-        found = search_node(paths)
+        was_running = may_service_run(paths)
+        found, is_unfinished = search_node(paths)
+        is_search_owed = was_running or is_unfinished
     record = DataRecord(update_places(root, record, found), is_search_owed)
-    data = select_unlisted(root, record.places, found)
-    if not data.places:
-        return record, DataReport()
-    # A version from before `local_directories` cannot list its caches, but its successor may.
-    has_lists = "local_directories" in description
-    return record, DataReport(data, describe_unlisted_data(data) if has_lists else None)
+    return record, make_data_report(root, record, found)
+
+
+def confirm_local_data(paths: Paths, record: DataRecord) -> tuple[DataRecord, DataReport]:
+    """Return what to remember and to publish after a look at the remembered places alone."""
+    root = Path(paths.root)
+    remembered_paths = [each.place.path for each in record.places]
+    record = record._replace(places=confirm_places(root, record, remembered_paths))
+    return record, make_data_report(root, record, read_node_lists(root))
 
 
 class UnlistedDataFeature(Feature):
@@ -155,10 +209,14 @@ class UnlistedDataFeature(Feature):
         if not self.record.value.is_search_owed and self.paths.start_allowed_flag.exists():
             self.record.save(self.record.value._replace(is_search_owed=True))
         is_free = not self.searcher.is_pending and is_serving not in self.reviewed_roles
+        record = self.record.value
         if is_free and self._is_due(is_serving=is_serving):
             self.reviewed_roles.add(is_serving)
-            record = self.record.value
             self.searcher.submit(lambda _: self._review(record, is_serving=is_serving))
+        elif is_free and record.places and self.report.value.warning:
+            self.reviewed_roles.add(is_serving)
+            report = self.report.value
+            self.searcher.submit(lambda _: self._confirm(record, report))
         data = self.report.value.data
         return {"unlisted_data": data} if data else {}
 
@@ -203,6 +261,12 @@ class UnlistedDataFeature(Feature):
         )
         UNSAVED_DATA_REPORTS[self.report.path] = (record, report)
 
+    def _confirm(self, record: DataRecord, report: DataReport) -> None:
+        """Check the reported places, and leave the result for the main thread to save."""
+        record, new = confirm_local_data(self.paths, record)
+        report = report._replace(data=new.data, warning=new.warning)
+        UNSAVED_DATA_REPORTS[self.report.path] = (record, report)
+
     def _collect_result(self, timeout_seconds: float) -> None:
         """Save the result of a search that has ended."""
         self.searcher.result(timeout_seconds)
@@ -212,3 +276,8 @@ class UnlistedDataFeature(Feature):
             is_owed = record.is_search_owed or may_service_run(self.paths)
             self.record.save(record._replace(is_search_owed=is_owed))
             self.report.save(report)
+            if report.data:
+                lines = "".join(f"{path}\n" for path in report.data.paths)
+                write_atomic(self.paths.unlisted_data_flag, lines)
+            else:
+                self.paths.unlisted_data_flag.unlink(missing_ok=True)

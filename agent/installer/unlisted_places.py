@@ -1,14 +1,13 @@
 """Refuses a version that would keep data in a place that neither of its two lists covers.
 
 An installation must not fail because of what a serving version has written, or the node with the
-only copy could never serve again. The agent reports such data instead. So a directory's owner or
-mode counts here only if an installation has created the directory, or has given it away.
+only copy could never serve again. The agent reports such data instead. So a directory's owner
+counts here only if an installation has created the directory, or has given it away.
 """
 
 import contextlib
 import json
 import os
-import stat
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -35,14 +34,12 @@ MAX_NAMED_PLACES = 3
 
 
 def list_given_directories(root: Path) -> set[str]:
-    """Return the local directories that others than root may write to."""
+    """Return the local directories that belong to others than root."""
     found = set()
 
     def visit(path: str, entry: os.DirEntry[str]) -> bool:
-        if entry.is_dir(follow_symlinks=False):
-            status = entry.stat(follow_symlinks=False)
-            if status.st_uid or status.st_mode & stat.S_IWOTH:
-                found.add(path)
+        if entry.is_dir(follow_symlinks=False) and entry.stat(follow_symlinks=False).st_uid:
+            found.add(path)
         return path.count("/") < MAX_SNAPSHOT_DEPTH
 
     # A snapshot without a deadline is complete, so no old directory can look new.
@@ -77,8 +74,7 @@ def record_new_places(root: Path, service: NodeService) -> Iterator[None]:
     state = load_state_file(root, PLACES_STATE_FILE)
     if not state and not has_had_service(root):
         # No version has written anything here, so all that the accounts own already counts too.
-        paths = list_given_directories(root)
-        state["seen"] = [path for path in paths if (root / path[1:]).lstat().st_uid == 0]
+        state["seen"] = []
     listed = {*state.get("listed", ()), *service.directories, *service.local_directories}
     save_state_file(root, PLACES_STATE_FILE, state | {"listed": sorted(listed)})
     record_created_places(root, keeps_snapshot=True)

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
+from agent.service.outside_sandbox import capture_outside_sandbox
 from agent.service.systemd import CGROUP_ROOT
 from agent.util.files import read_optional_text
 from agent.util.paths import Paths
-from agent.util.systemctl import run_systemd_command
 
 FIRST_EPHEMERAL_PORT = 32_768  # The kernel assigns the ports from here on, so they never collide.
 MAX_SOCKETS = 1000
@@ -74,20 +74,10 @@ def query_listeners(paths: Paths) -> tuple[Listener, ...]:
 
     The agent's sandbox hides which process has a socket, so `ss` runs as a unit of its own.
     """
-    output_path = paths.runtime_dir / "listeners.said"
-    run_systemd_command(
-        "systemd-run",
-        "--quiet",
-        "--collect",
-        "--service-type=oneshot",  # This makes the command wait for the unit's end.
-        "--unit=list-sockets.service",
-        "--description=Cluster: list the listening sockets",
-        "--property=TimeoutStartSec=30",
-        "--property=UMask=0077",
-        f"--property=StandardOutput=truncate:{output_path}",
-        # These two keep each start and stop out of the journal.
-        "--property=SyslogLevel=notice",
-        "--property=LogLevelMax=notice",
+    output = capture_outside_sandbox(
+        "list-sockets.service",
+        "list the listening sockets",
+        paths.runtime_dir / "listeners.said",
         "ss",
         "--no-header",
         "--listening",
@@ -96,5 +86,4 @@ def query_listeners(paths: Paths) -> tuple[Listener, ...]:
         "--udp",
         "--processes",
     )
-    output = output_path.read_text(encoding="utf-8", errors="replace")
     return parse_listeners(output, read_service_pids(paths))

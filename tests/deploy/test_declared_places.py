@@ -32,10 +32,7 @@ def follow_refusal(run_cli):
         ("StateDirectory=a/b a c:link", '["/var/lib/a", "/var/lib/c"]', "[]"),
         ("StateDirectory=a\nStateDirectory=\nStateDirectory=b", '["/var/lib/b"]', "[]"),
         ("StateDirectory=shop\nDynamicUser=yes", '["/var/lib/private/shop"]', "[]"),
-        ("ReadWritePaths=-/opt/a/ \\\n  /run/shop", '["/opt/a"]', "[]"),
-        ('ReadWritePaths="/opt/my files" /usr/lib/a', "[]", '["/opt/my files", "/usr/lib/a"]'),
-        ("ReadWritePaths=/home /opt", "[]", '["/home", "/opt"]'),
-        ("ReadWritePaths=/var/lib\nStateDirectory=shop", '["/var/lib/shop"]', '["/var/lib"]'),
+        ('StateDirectory=a \\\n  "my files"', '["/var/lib/a"]', '["/var/lib/my files"]'),
     ],
 )
 def test_pasted_lines_lift_the_refusal(run_cli, settings, directories, local):
@@ -58,19 +55,25 @@ def test_state_directory_of_a_dynamic_user_replaces_the_link_to_it(run_cli):
     assert follow_refusal(run_cli)["directories"] == '["/var/lib/private/shop"]'
 
 
-@pytest.mark.parametrize("path", ["/opt/shop", "/opt/shop/settings.json"])
-def test_files_of_the_version_are_not_proposed_for_the_shared_disk(run_cli, path):
+def test_files_of_the_version_are_not_proposed_for_the_shared_disk(run_cli):
     Path("settings.json").write_text("{}")
-    table = 'files = { "/opt/shop/settings.json" = "settings.json" }\n'
-    write_project(f"ReadWritePaths={path} /opt/shop/uploads", table=table)
-    lines = {"directories": '["/opt/shop/uploads"]', "local_directories": f'["{path}"]'}
+    table = 'files = { "/var/lib/shop/settings.json" = "settings.json" }\n'
+    write_project("StateDirectory=shop shop/uploads", table=table)
+    lines = {"directories": '["/var/lib/shop/uploads"]', "local_directories": '["/var/lib/shop"]'}
     assert follow_refusal(run_cli) == lines
 
 
 def test_network_share_needs_no_entry(run_cli):
-    Path("share").write_text("[Mount]\nWhat=//host/files\nWhere=/mnt/files\nType=cifs\n")
-    table = 'files = { "/etc/systemd/system/mnt-files.mount" = "share" }\n'
-    write_project("ReadWritePaths=/mnt/files/shop", table=table)
+    Path("share").write_text("[Mount]\nWhat=//host/files\nWhere=/var/lib/files\nType=cifs\n")
+    table = 'files = { "/etc/systemd/system/var-lib-files.mount" = "share" }\n'
+    write_project("StateDirectory=files/shop", table=table)
+    code, _, errors = run_cli("plan")
+    assert code == 0, errors
+
+
+@pytest.mark.parametrize("path", ["/mnt/share-from-fstab", "/var/spool/postfix/maildrop"])
+def test_writable_path_is_left_to_the_node(run_cli, path):
+    write_project(f"ProtectSystem=strict\nReadWritePaths={path}")
     code, _, errors = run_cli("plan")
     assert code == 0, errors
 

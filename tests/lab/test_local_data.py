@@ -121,7 +121,7 @@ echo 'DROP=setpriv --reuid=daemon' > /etc/default/shop
 
 
 @with_no_lab
-def test_file_of_root_counts_only_once_the_server_itself_works_as_root(tmp_path):
+def test_file_of_root_is_a_guess_until_the_server_has_it_open(tmp_path):
     """Like MariaDB's, the server has a helper that runs as root."""
     write_tree(tmp_path, PACKAGED_SERVER_PROJECT)
     with ServiceLab(tmp_path, period_seconds=6).run() as lab:
@@ -131,3 +131,16 @@ def test_file_of_root_counts_only_once_the_server_itself_works_as_root(tmp_path)
         lab.wait_for(
             "a report", lambda: "data_not_shared" in lab.list_warning_codes("node1"), REPORT_SECONDS
         )
+        assert not lab.fetch_status("node1").get("unlisted_data")
+
+        opener = "'exec sleep infinity 3>> /srv/dumps/a'"
+        run_script(lab, "node1", f"echo {opener} > /root/server.sh")
+        run_script(lab, "node1", "echo DROP=sh /root/server.sh > /etc/default/shop")
+        run_script(lab, "node1", "systemctl restart shop")
+
+        def has_certain_data():
+            return bool(lab.fetch_status("node1").get("unlisted_data"))
+
+        lab.wait_for("certain data", has_certain_data, REPORT_SECONDS)
+        run_script(lab, "node1", "rm -r /srv/dumps")
+        lab.wait_for("the end of the report", lambda: not has_certain_data(), 60)

@@ -87,7 +87,7 @@ def test_data_of_the_serving_version_fails_no_installation(node):
     files = write_script("install -d -o shop /srv/new; install -d -m 777 /srv/open")
     for _ in range(2):  # A retry finds the directories, and does not create them.
         lines = get_printed_lines(node, SHOP, files, SCRIPT_SETTING)
-        assert lines[0] == 'directories = ["/srv/new", "/srv/open"]'
+        assert lines[0] == 'directories = ["/srv/new"]'
 
 
 def test_data_of_the_last_release_fails_no_installation(node):
@@ -109,6 +109,17 @@ def test_leftovers_of_a_refused_setup_script_do_not_fail_the_earlier_version(nod
     files = write_script("install -d -o shop /srv/new; install -d -m 777 /srv/open")
     get_printed_lines(node, SHOP, files, SCRIPT_SETTING)
     node.install(SHOP, SHOP_UNIT)
+
+
+def test_empty_directory_that_is_open_to_all_is_accepted_on_a_new_node(node):
+    """PHP's package has such a directory for its sessions."""
+    node.install(SHOP, write_script("install -d -m 1733 /var/lib/php/sessions"), SCRIPT_SETTING)
+
+
+def test_share_from_fstab_and_queue_of_another_mail_server_need_no_entry(node):
+    files = {"shop.service": "ReadWritePaths=/mnt/documents /var/spool/postfix/maildrop\n"}
+    node.write("/etc/fstab", "//files/documents /mnt/documents cifs nofail 0 0\n")
+    node.install(SHOP, files)
 
 
 def test_code_that_belongs_to_the_services_user_is_no_data(node):
