@@ -5,7 +5,6 @@ import sys
 import pytest
 import requests
 
-from deploy.cluster.settings import load_settings
 from deploy.lab import LOAD_BALANCER_IP
 from deploy.operations.project.init import list_examples
 from tests.lab.support import applications
@@ -19,11 +18,6 @@ from tests.lab.support.upgrades import (
     skip_without_commit,
 )
 from tests.support.released import PREVIOUS_RELEASE
-from tests.support.upgrade_steps import (
-    delete_local_directories,
-    paste_service_lines,
-    read_printed_commands,
-)
 
 PERIOD_SECONDS = 6
 TRIAL_SECONDS = 10
@@ -79,16 +73,11 @@ def test_example_of_the_previous_release_upgrades_and_keeps_its_writes(name, tmp
     # The container's client also loads the image, which `lab up` waits for.
     with repeat_in_background(client.write, 0.2), lab.run(released):
         client.assert_no_writes_lost(lab, SLOW_SECONDS)
-        if load_settings(lab.config, {}).service:
-            refusal = run_in_project(current, project, "publish", "--dry-run", code=2)
-            assert paste_service_lines(refusal, lab.config) == {"local_directories": "[]"}
-            assert read_printed_commands(refusal) == []
         run_in_project(current, project, "publish", "--dry-run")
         run_in_project(current, project, "publish")
         assert_all_nodes_serve_with_agent_of(current)
         assert "A failover would" not in run_in_project(current, project, "status")
 
         if name == "mariadb":
-            delete_local_directories(lab.config)
-            run_in_project(released, project, "publish", "--config", "cluster.toml")
+            run_in_project(released, project, "publish", "--downgrade")
             assert_all_nodes_serve_with_agent_of(released)

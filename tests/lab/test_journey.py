@@ -45,14 +45,12 @@ from tests.lab.support.upgrades import (
     copy_checkout_with_short_trial,
     count_rollbacks,
     extract_release_with_lab,
-    follow_upgrade_steps,
     publish_from,
     repeat_slow_self_checks,
     skip_without_commit,
     upgrade_service,
 )
 from tests.support.released import PREVIOUS_RELEASE
-from tests.support.upgrade_steps import delete_local_directories
 
 PACKAGE = "mariadb-server"
 PERIOD_SECONDS = 6
@@ -131,7 +129,6 @@ def start_released_version(journey):
 
 
 def upgrade(journey):
-    follow_upgrade_steps(journey.lab.config, journey.current)
     change_agent(journey, journey.current, with_service=True)
 
 
@@ -140,7 +137,6 @@ def downgrade_agent(journey):
 
 
 def downgrade_agent_and_installer(journey):
-    delete_local_directories(journey.lab.config)
     change_agent(journey, journey.released, with_service=True)
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from agent import __version__
 from agent.protocol import rollout
 from deploy.lab import LAB_STATE_DIR
 from deploy.lab.cloud_services import LAB_SITE_DIR
@@ -26,9 +27,8 @@ from tests.lab.support.cluster import (
     run_cli,
 )
 from tests.lab.support.marks import make_lab_spec
-from tests.support.released import NO_HISTORY_REASON, PREVIOUS_RELEASE
+from tests.support.released import NO_HISTORY_REASON, RELEASES, is_at_least, list_upgrade_steps
 from tests.support.run_directory import ROOMY_RUN_OPTIONS, remount_run
-from tests.support.upgrade_steps import paste_service_lines, read_printed_commands
 
 AGENT = build_agent()
 CLUSTER_OPTION = ("--cluster", str(LAB_STATE_DIR))
@@ -89,6 +89,17 @@ def copy_checkout_with_short_trial(directory, seconds):
     return directory
 
 
+def read_source(checkout, name):
+    return (checkout / name).read_text() if (checkout / name).exists() else ""
+
+
+def list_downgrade_options(checkout):
+    """Return the options with which a checkout's `publish` may replace this checkout's agent."""
+    is_older = f'"{__version__}"' not in read_source(checkout, "agent/__init__.py")
+    has_option = "--downgrade" in read_source(checkout, "deploy/cli/publish.py")
+    return ["--downgrade"] if is_older and has_option else []
+
+
 def publish_from(checkout, *options, timeout_seconds=UPGRADE_TIMEOUT_SECONDS):
     """Publish one release from the given checkout, and assert that the nodes apply it.
 
@@ -96,12 +107,12 @@ def publish_from(checkout, *options, timeout_seconds=UPGRADE_TIMEOUT_SECONDS):
     command is then repeated, but only to wait for the same release. Without `options`, this does
     not wait for the agent's trial, because callers act or check during it.
     """
-    source = checkout / "deploy/cli/publish.py"
-    if not options and source.exists() and "no_wait" in source.read_text():
-        run_cli("publish", *CLUSTER_OPTION, "--no-wait", checkout=checkout)
+    arguments = ["publish", *CLUSTER_OPTION, *list_downgrade_options(checkout)]
+    if not options and "no_wait" in read_source(checkout, "deploy/cli/publish.py"):
+        run_cli(*arguments, "--no-wait", checkout=checkout)
         wait_for_release(timeout_seconds)
         return
-    command = [sys.executable, "-m", "deploy", "publish", *CLUSTER_OPTION, *options]
+    command = [sys.executable, "-m", "deploy", *arguments, *options]
     releases = set()
     for _ in range(PUBLISH_ATTEMPTS):
         result = subprocess.run(
@@ -152,21 +163,20 @@ def replace_agent(cluster, checkout):
     cluster.wait_for("the agent on all nodes", is_replaced, 2 * UPGRADE_TIMEOUT_SECONDS)
 
 
-def upgrade_to_previous_release(cluster, directory):
-    """Take an older cluster to the release from which this checkout can upgrade it."""
-    directory.mkdir()
-    extract_commit(PREVIOUS_RELEASE, directory)
-    replace_agent(cluster, directory)
+def upgrade_to_previous_release(cluster, version, directory, *, has_service=False):
+    """Take a cluster of an older version to the previous release, and return that checkout.
 
-
-def follow_upgrade_steps(config, checkout=CHECKOUT):
-    """Do what the refusal of an old `[service]` says, except publishing, and return the refusal."""
-    refusal = run_cli("publish", *CLUSTER_OPTION, f"--config={config}", code=2, checkout=checkout)
-    print(refusal, flush=True)
-    paste_service_lines(refusal, config)
-    for command, *arguments in read_printed_commands(refusal):
-        print(run_cli(command, *CLUSTER_OPTION, *arguments, checkout=checkout), flush=True)
-    return refusal
+    From 0.18.0 on, a `[service]` needs its cluster.toml, with the key `local_directories`.
+    """
+    for step in list_upgrade_steps(version):
+        checkout = directory / step
+        checkout.mkdir()
+        extract_commit(RELEASES[step], checkout)
+        if has_service and is_at_least(step, "0.18.0"):
+            upgrade_service(cluster, checkout)
+        else:
+            replace_agent(cluster, checkout)
+    return checkout
 
 
 def upgrade_service(lab, checkout=CHECKOUT):
