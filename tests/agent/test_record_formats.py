@@ -12,7 +12,7 @@ import pytest
 
 from tests.agent import format_examples as examples
 from tests.agent.support import loader
-from tests.support.recordings import for_versions_with, make_recordings_fixture
+from tests.support.recordings import make_recordings_fixture
 
 RECORDED = Path(__file__).parent / "recorded"
 
@@ -32,6 +32,7 @@ NOTIFICATION = loader.SentNotification(
     partial_outage_id="id-of-outage",
 )
 KILLS = loader.ReportedKills(last_message="shop.service was killed", units=("shop.service",))
+PLACE = loader.UnlistedPlace(path="/opt/late", evidence="owned", can_be_shared=False)
 
 RECORDS = {
     "marker": examples.MARKER._replace(
@@ -127,13 +128,35 @@ RECORDS = {
     "packages": loader.PackageRecord(
         installed_at=1_789_999_087.5, present=("nginx",), removed=("redis",)
     ),
+    # These have the keys that 0.18.0 has added.
+    "marker-directories": examples.MARKER._replace(
+        directories=loader.DirectoryReport(
+            new=("/srv/new",),
+            unlisted=("/srv/dropped",),
+            has_files={"/srv/asked": True},
+            is_final=True,
+            in_use=("/srv/used",),
+        )
+    ),
+    "release-from-file": examples.RELEASE._replace(file_settings=("stop_seconds",)),
+    "data_record": loader.DataRecord(
+        places=(loader.RememberedPlace(place=PLACE, since=1_789_999_088.5),), is_search_owed=True
+    ),
+    "unlisted_data": loader.UnlistedData(
+        places=(PLACE,),
+        directories=("/srv/shared",),
+        local_directories=("/srv/local",),
+        has_shared_disk=False,
+        is_complete=False,
+    ),
 }
 
 recorded = make_recordings_fixture(RECORDED)
-pytestmark = [
-    for_versions_with(RECORDED, "records"),
-    pytest.mark.parametrize("name", RECORDS),
-]
+pytestmark = pytest.mark.parametrize(
+    ("recorded", "name"),
+    [(path.parts[-3], path.stem) for path in sorted(RECORDED.glob("*/records/*.json"))],
+    indirect=["recorded"],
+)
 
 
 def test_record_is_written_with_every_recorded_key(recorded, name):
