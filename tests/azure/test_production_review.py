@@ -11,7 +11,6 @@ from deploy.lab.variants.old_release import extract_commit
 from tests.azure.support.helpers import create_cluster, list_mutations, run_up, take_snapshot
 from tests.azure.support.templates import deploy_template, generate_template
 from tests.support.messages import assert_names
-from tests.support.printed_lines import paste_printed_lines
 from tests.support.released import PREVIOUS_RELEASE, read_released_file
 
 READY = {
@@ -90,9 +89,6 @@ def test_released_cluster_gets_only_the_new_agent_from_up_and_template(
     old_resources = take_snapshot(operator)["resources"]
     operator.azure.log.records.clear()
 
-    paste_printed_lines(
-        operator.run("up", "--yes").expect_error(), operator.folder / "cluster.toml"
-    )
     operator.run("up", "--yes").expect_success()
     assert [
         one.path for one in list_mutations(operator.azure) if "/subscriptions/" in one.path

@@ -26,7 +26,6 @@ from tests.support.printed_lines import paste_printed_lines
 from tests.support.recordings import find_changes
 from tests.support.released import (
     BEFORE_SIGNED_RELEASES,
-    PREVIOUS_RELEASE,
     PREVIOUS_VERSION,
     RELEASES,
     is_at_least,
@@ -38,7 +37,7 @@ __all__ = ["released"]  # Makes the fixture available here.
 WEBHOOK = "https://127.0.0.1/hook"
 PASSWORD = b"the password\n"
 CHANGING_KEYS = {"files", "generation", "published", "drained", "settings", "allowed_signers"}
-USUAL_VERSIONS = ("0.2.0", "0.9.0", "0.17.0", PREVIOUS_VERSION)
+USUAL_VERSIONS = ("0.2.0", "0.9.0", "0.17.1", PREVIOUS_VERSION)
 """The other versions are long tests."""
 
 
@@ -119,13 +118,13 @@ def test_cluster_of_a_release_keeps_everything(operator, released, version, monk
     assert read_release(operator)["files"] == created["files"]
     config = operator.folder / "cluster.toml"
     site = dict(azure.web_files)
-    paste_printed_lines(operator.deploy("publish", *cluster).expect_error(), config)
     if version != PREVIOUS_VERSION:
+        paste_printed_lines(operator.deploy("publish", *cluster).expect_error(), config)
         refusal = operator.deploy("publish", *cluster).expect_error()
         assert_names(refusal, version, PREVIOUS_VERSION)
         assert azure.web_files == site
-        released.run(PREVIOUS_RELEASE, "publish", *cluster)
-    paste_printed_lines(operator.run("plan").expect_error(), config)
+        released.publish_upgrades(version, *cluster)
+        paste_printed_lines(operator.run("plan").expect_error(), config)
     change(operator, "publish")
 
     assert azure.web_files["bootstrap/loader.py"] == build_agent()
@@ -163,7 +162,7 @@ def test_unsigned_web_site_keeps_its_nodes(operator, released):
 
     assert_names(operator.deploy(*publish).expect_error(), PREVIOUS_VERSION)
     assert {file.name: file.read_bytes() for file in site.iterdir()} == unsigned
-    released.run(PREVIOUS_RELEASE, *publish)
+    released.publish_upgrades("0.2.0", *publish[1:])
     operator.deploy("publish", "--to", str(site.parent)).expect_success()
 
     assert (site / "loader.py").read_bytes() == build_agent()

@@ -1,4 +1,4 @@
-"""Follow the refusals about unlisted data, and go back to a release without `local_directories`."""
+"""Follow the refusals about unlisted data."""
 
 import re
 import shlex
@@ -22,11 +22,6 @@ def paste_service_lines(output, file):
     for key, value in lines.items():
         set_service_key(file, key, value)
     return lines
-
-
-def delete_local_directories(file):
-    """Take the changelog's step for going back."""
-    set_service_key(file, "local_directories", None)
 
 
 def read_printed_commands(output):

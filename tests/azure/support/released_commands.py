@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.released import RELEASES, extract_source
+from tests.support.released import RELEASES, extract_source, is_at_least, list_upgrade_steps
 
 # The oldest releases create VMs in threads, where the SDK's models race. Avoid thread switches.
 COMMAND_SCRIPT = """import runpy, sys
@@ -27,6 +27,13 @@ class ReleasedCommands:
             operator.run_python("-c", COMMAND_SCRIPT, *arguments).expect_success()
         finally:
             operator.environment = today
+
+    def publish_upgrades(self, version, *arguments):
+        """Publish with each release that a cluster of this version needs before today's."""
+        for step in list_upgrade_steps(version):
+            # No node answers, and newer commands fail unless they see the release take effect.
+            options = ["--no-wait"] if is_at_least(step, "0.18.0") else []
+            self.run(RELEASES[step], "publish", *arguments, *options)
 
     def create_cluster(self, version):
         """Run a version's `azure up`, while Azure still accepts its API versions and its region."""
