@@ -105,7 +105,8 @@ class BlobSite:
     def list_checksums(self) -> dict[str, bytes]:
         """Return the MD5 digest of each file by name, or nothing if the website is not enabled."""
         try:
-            blobs = list(self.container.list_blobs())
+            # The SDK's default format needs a newer API version than `BLOB_API_VERSION`.
+            blobs = list(self.container.list_blobs(response_format="xml"))
         except ResourceNotFoundError:
             return {}
         return {blob.name: bytes(blob.content_settings.content_md5 or b"") for blob in blobs}

@@ -7,11 +7,10 @@ import sys
 
 import pytest
 
-from deploy.lab.variants.old_release import extract_commit
 from tests.azure.support.helpers import create_cluster, list_mutations, run_up, take_snapshot
 from tests.azure.support.templates import deploy_template, generate_template
 from tests.support.messages import assert_names
-from tests.support.released import PREVIOUS_RELEASE, read_released_file
+from tests.support.released import PREVIOUS_RELEASE, extract_source
 
 READY = {
     "notify": "https://hooks.contoso.com/shop",
@@ -78,10 +77,7 @@ def drop_custom_data(value):
 def test_released_cluster_gets_only_the_new_agent_from_up_and_template(
     operator, tmp_path, settings
 ):
-    read_released_file(PREVIOUS_RELEASE, "README.md")  # This skips the test without the history.
-    checkout = tmp_path / "released"
-    checkout.mkdir()
-    extract_commit(PREVIOUS_RELEASE, checkout)
+    checkout = extract_source(PREVIOUS_RELEASE, tmp_path)
     operator.write_settings(**settings)
     run_released(operator, checkout, "up", "--yes")
     old_template = json.loads(run_released(operator, checkout, "template"))

@@ -16,8 +16,8 @@ def assert_follows_block_rules(container):
     blob = container.get_blob_client("in-blocks")
 
     def list_md5s():
-        blobs = [item for item in container.list_blobs() if item.name == "in-blocks"]
-        return [item.content_settings.content_md5 for item in blobs]
+        blobs = container.list_blobs(response_format="xml")
+        return [item.content_settings.content_md5 for item in blobs if item.name == "in-blocks"]
 
     blob.stage_block("2", b"second")
     blob.stage_block("1", b"first ")
