@@ -8,6 +8,7 @@ command imports this module too, so it must load on Windows.
 import re
 import shlex
 
+from agent.installer.cron_schedule import find_schedule_mistake
 from agent.installer.files import iter_content
 from agent.installer.sources import Link, OperatorFiles
 from agent.util.files import EXECUTABLE_PREFIXES
@@ -26,14 +27,6 @@ CRON_JOB_PATTERN = re.compile(
     r"(?P<schedule>@\w+|[-*\d]\S*(\s+\S+){4})\s+(?P<user>\w[\w.@$-]*)\s+"
     r"(?P<command>(\\.?|[^%\\])+)(?P<input>%.*)?"  # cron sends the text after a % to the command.
 )
-CRON_NICKNAME_PATTERN = re.compile(rf"@({CRON_PERIODS}|annually|midnight)")
-CRON_FIELD_RANGES = {
-    "minute": (0, 59),
-    "hour": (0, 23),
-    "day of the month": (1, 31),
-    "month": (1, 12),
-    "day of the week": (0, 7),
-}
 NODE_JOB_PATTERN = re.compile(rf"\brun-parts\b.* /etc/cron\.({CRON_PERIODS})(?![\w.-])")
 """Matches the lines of /etc/crontab that run Debian's own directories, such as /etc/cron.daily."""
 CRON_MAIL_VARIABLES = ("MAILTO", "MAILFROM", "CONTENT_TYPE", "CONTENT_TRANSFER_ENCODING")
@@ -100,25 +93,9 @@ def parse_cron_job(line: str, location: str) -> re.Match[str]:
             f"the @reboot job in {location} would never run, because a node is passive when it"
             " boots; move its command into a systemd unit, and list that unit in `units`"
         )
-    validate_cron_schedule(job["schedule"], location)
+    if mistake := find_schedule_mistake(job["schedule"], location):
+        raise make_cron_refusal(mistake)
     return job
-
-
-def validate_cron_schedule(schedule: str, location: str) -> None:
-    """Raise `RefusalError` for a time that does not exist, since cron then skips the whole file."""
-    if schedule.startswith("@"):
-        if not CRON_NICKNAME_PATTERN.fullmatch(schedule):
-            raise make_cron_refusal(
-                f"cron does not know {schedule} in {location}; write @daily, or a time such as"
-                " `30 2 * * *`"
-            )
-        return
-    for (name, (low, high)), text in zip(CRON_FIELD_RANGES.items(), schedule.split(), strict=True):
-        for number in re.findall(r"(?<![/\d])\d+", text):  # A step may have any size.
-            if not low <= float(number) <= high:
-                raise make_cron_refusal(
-                    f"the {name} in {location} is {number}; write a number from {low} to {high}"
-                )
 
 
 def convert_crontab(path: str, text: str) -> dict[str, str]:
@@ -184,6 +161,12 @@ def convert_cron_file(path: str, content: bytes) -> dict[str, bytes]:
     if path == SYSTEM_CRONTAB or directory == "/etc/cron.d":
         texts = convert_crontab(path, content.decode(errors="surrogateescape"))
         return {key: text.encode(errors="surrogateescape") for key, text in texts.items()}
+    if directory == "/etc/cron.yearly":
+        raise make_cron_refusal(
+            f"Debian's cron would never run {path}; install the script as"
+            f" /usr/local/bin/{name}, and add a file in /etc/cron.d with the line"
+            f" `@yearly root /usr/local/bin/{name}`"
+        )
     if not content.startswith(EXECUTABLE_PREFIXES):
         raise make_cron_refusal(f"cron cannot run {path}; begin the file with the line #!/bin/sh")
     program = get_cron_job_path(path)

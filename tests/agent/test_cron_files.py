@@ -65,6 +65,35 @@ def test_anacrontab_with_only_debians_jobs_and_guarded_ones_is_accepted():
     assert cron.convert_cron_file("/etc/anacrontab", own + guarded) == {}
 
 
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        *("*/15 0-23/2 1,15 * *", "30\t02  * JAN-mar,12 Mon-Fri", "*/90 * * * 7", "@annually"),
+        *("0 0 * * mon-5/2", "*,5 * 31 dec sun"),
+    ],
+)
+def test_schedule_that_cron_runs_is_accepted(schedule):
+    files = cron.convert_cron_file(PATH, f"{schedule} app true\n".encode())
+    assert list_lines(files[PATH])[-1].startswith(schedule)
+
+
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        # `crontab -n` of Debian 12 and 13 rejects these.
+        *("0/15 * * * *", "*/0 * * * *", "1, * * * *", "30 2 L * *", "30 2 ? * MON", "-5 * * * *"),
+        *("30 2 * * monday", "30 2 * * Mo-Fr", "30 2 * Sept *", "0 0 * mon *", "0 0 * * */mon"),
+        "30\u00a02 * * *",
+        # cron ignores the end of a field in these, and runs the job at other times.
+        *("30 2 * * 1#2", "30 2 * * 1\u20135", "02:30 * * * *", "*5 * * * *"),
+    ],
+)
+def test_schedule_that_cron_does_not_understand_is_refused(schedule):
+    with pytest.raises(RefusalError) as refusal:
+        cron.convert_cron_file(PATH, f"@daily app true\n{schedule} app true\n".encode())
+    assert_names(str(refusal.value), f"line 2 of {PATH}")
+
+
 def test_job_of_an_unknown_user_is_refused():
     files = cron.convert_cron_files({PATH: b"@daily root true\n* * * * * php7 /opt/job.php\n"})
     with pytest.raises(RefusalError) as refusal:
