@@ -10,7 +10,6 @@ from typing import NamedTuple
 
 from agent.installer.parts import PART_BYTES
 from deploy import CommandError
-from deploy.cluster.service import Service
 from deploy.release.configuration_warnings import may_be_configuration
 from deploy.util.environment import quote_path
 
@@ -23,6 +22,9 @@ PRIVATE_KEY_PATTERN = re.compile(
 
 ENV_FILE_PATTERN = re.compile(r"\.env(?!.*\.(dist|example|sample|template)$)(\..+)?")
 LIBRARY_PATTERN = re.compile(r"/(node_modules|site-packages|vendor)/")
+TESTS_PATTERN = re.compile(
+    r"(^|/)_*(tests?|testing|test[-_]?data|(test[-_]?)?fixtures?|specs?|e2e)_*/", re.IGNORECASE
+)
 SQLITE_HEADER = b"SQLite format 3\0"
 MAX_NAMED_FILES = 3
 
@@ -36,6 +38,18 @@ class ShippedFile(NamedTuple):
     mode: int
     has_own_entry: bool  # The setting names this file, and not only its directory.
     entry_parent: str = ""  # The destination of the file's entry is in this directory.
+    # If the file is part of a copied directory, this is its local path from that directory's name.
+    copied_name: str = ""
+
+    @property
+    def is_in_library(self) -> bool:
+        """Whether the file is below a directory in which package managers install libraries."""
+        return bool(LIBRARY_PATTERN.search(self.destination, len(self.entry_parent)))
+
+    @property
+    def is_owner_only(self) -> bool:
+        """Whether only its owner may read the file here. On Windows, no file has such a mode."""
+        return not self.mode & (stat.S_IRGRP | stat.S_IROTH)
 
 
 class Mistake(Enum):
@@ -52,6 +66,11 @@ class Mistake(Enum):
         " and list the key's file in `secrets`. The nodes then have it in /etc/credstore, where"
         " only root can read it."
     )
+    COPIED_KEY = (
+        "contains a private key, which every user on a node could read. If the key is your own,"
+        " move it out of the source, and list the key's file in `secrets`. The nodes then have it"
+        " in /etc/credstore, where only root can read it. If it is a public sample, {acceptance}."
+    )
     ENV_FILE = (
         "could be read by every user on a node. Move it out of the source, and list it in `secrets`"
         " without the leading dot. Your unit can then use EnvironmentFile=/etc/credstore/NAME. If"
@@ -63,8 +82,9 @@ class Mistake(Enum):
         " /etc/credstore, where only root can read it."
     )
     OWNER_ONLY = (
-        "may be read only by its owner here, but by every user on a node. If it is confidential,"
-        " list it in `secrets` instead. Otherwise, run `chmod -R a+rX` on it or on its directory."
+        "may be read only by its owner here, but every user on a node could read it. If it is"
+        " confidential, move it out of the source, and list it in `secrets` instead. Otherwise, run"
+        " `chmod a+r {path}`, or use chmod -R a+rX for a whole directory."
     )
     VIRTUAL_ENVIRONMENT = (
         "belongs to a Python virtual environment, which works only at the path and with the Python"
@@ -73,33 +93,33 @@ class Mistake(Enum):
     )
 
 
-CERTAIN_MISTAKES = (Mistake.DATABASE, Mistake.PRIVATE_KEY, Mistake.ENV_FILE)
+CERTAIN_MISTAKES = (Mistake.DATABASE, Mistake.PRIVATE_KEY, Mistake.COPIED_KEY, Mistake.ENV_FILE)
 
 
 def find_mistake(file: ShippedFile, content: bytes) -> Mistake | None:
-    """Return the most serious mistake that a file may be, or None."""
+    """Return the most serious mistake that a file's name or content suggests, or None."""
     name = file.destination.rpartition("/")[2]
     if name == "pyvenv.cfg":
         return Mistake.VIRTUAL_ENVIRONMENT
-    # Some libraries are published with their authors' own settings, and with keys for tests.
-    is_in_library = LIBRARY_PATTERN.search(file.destination, len(file.entry_parent))
-    is_meant = file.has_own_entry and file.mode & stat.S_IROTH
-    if not is_in_library and not is_meant and content.startswith(SQLITE_HEADER):
-        return Mistake.DATABASE
     has_key = PRIVATE_KEY_PATTERN.search(content, 0, PART_BYTES)
-    if has_key and not is_in_library and b"\0" not in content:
-        return Mistake.PRIVATE_KEY
+    # Libraries and test suites come with their authors' own settings, and with sample keys.
+    if file.is_in_library or TESTS_PATTERN.search(file.copied_name):
+        return Mistake.EMBEDDED_KEY if has_key else None
+    is_meant = file.has_own_entry and file.mode & stat.S_IROTH
+    if is_meant and file.copied_name:
+        return None
+    if not is_meant and content.startswith(SQLITE_HEADER):
+        return Mistake.DATABASE
+    if has_key and b"\0" not in content:
+        return Mistake.COPIED_KEY if file.copied_name else Mistake.PRIVATE_KEY
     names = (name, Path(file.path).name) if file.has_own_entry else (name,)
-    if not is_in_library and not is_meant and any(map(ENV_FILE_PATTERN.fullmatch, names)):
+    if not is_meant and any(map(ENV_FILE_PATTERN.fullmatch, names)):
         return Mistake.ENV_FILE
-    if has_key:
-        return Mistake.EMBEDDED_KEY
-    is_owner_only = not file.mode & (stat.S_IRGRP | stat.S_IROTH)
-    return Mistake.OWNER_ONLY if is_owner_only and not is_in_library else None
+    return Mistake.EMBEDDED_KEY if has_key else None
 
 
 def describe_acceptance(file: ShippedFile, directory: Path) -> str:
-    """Return the steps after which a database or a `.env` file counts as shipped on purpose."""
+    """Return the steps after which a database, a key or a `.env` file is shipped on purpose."""
     steps = []
     if not file.has_own_entry:
         # A name in `files` is relative to the settings file, wherever the command runs.
@@ -115,19 +135,31 @@ def describe_acceptance(file: ShippedFile, directory: Path) -> str:
     return ", and ".join(steps)
 
 
+def is_readable_for_others(path: Path) -> bool:
+    """Return whether a file exists, and somebody other than its owner may read it."""
+    return path.is_file() and bool(path.stat().st_mode & (stat.S_IRGRP | stat.S_IROTH))
+
+
 class LikelyMistakes:
     """Collects the mistakes in the files of a version, to give one message for each kind."""
 
-    def __init__(self, service: Service | None) -> None:
-        self.directory = service.config.path.parent if service else Path()
+    def __init__(self, settings_file: Path | None) -> None:
+        self.directory = settings_file.parent if settings_file else Path()
         self.files: dict[Mistake, dict[str, ShippedFile]] = {}  # The inner key is the local path.
+        # Unless some file is readable for others, a private mode is only the computer's default.
+        self.has_readable_file = bool(settings_file and is_readable_for_others(settings_file))
         # These files can be judged only together with others, by `review_configuration`.
         self.configuration: dict[str, bytes] = {}
         self.destinations: dict[str, str] = {}  # This has the same keys.
 
     def check_file(self, file: ShippedFile, content: bytes) -> None:
         """Examine a file, given its content."""
-        if mistake := find_mistake(file, content):
+        mistake = find_mistake(file, content)
+        if not file.is_in_library:
+            self.has_readable_file |= not file.is_owner_only
+            if file.is_owner_only and mistake not in CERTAIN_MISTAKES:
+                self.files.setdefault(Mistake.OWNER_ONLY, {}).setdefault(file.path, file)
+        if mistake:
             self.files.setdefault(mistake, {}).setdefault(file.path, file)
         if may_be_configuration(file.setting, file.destination, content):
             self.configuration[file.path] = content
@@ -135,7 +167,8 @@ class LikelyMistakes:
 
     def refuse_certain_ones(self) -> None:
         """Raise `CommandError` if a file would certainly be exposed or overwritten."""
-        if found := [mistake for mistake in CERTAIN_MISTAKES if mistake in self.files]:
+        refused = [*CERTAIN_MISTAKES, *([Mistake.OWNER_ONLY] if self.has_readable_file else [])]
+        if found := [mistake for mistake in refused if mistake in self.files]:
             raise CommandError("\n".join(map(self.describe, found)))
 
     def list_warnings(self) -> Iterator[str]:
@@ -147,7 +180,9 @@ class LikelyMistakes:
         """Return the message for one kind of mistake, naming the first few files."""
         file, *others = self.files[mistake].values()
         problem = mistake.value.format(
-            destination=file.destination, acceptance=describe_acceptance(file, self.directory)
+            destination=file.destination,
+            path=quote_path(Path(file.path)),
+            acceptance=describe_acceptance(file, self.directory),
         )
         message = f"{file.path} in `{file.setting}` {problem}"
         if not others:

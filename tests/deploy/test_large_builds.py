@@ -289,14 +289,79 @@ def test_entry_for_another_file_does_not_excuse_the_env_file_of_a_directory(expe
     assert_names(expect_error("plan"), "dist/.env")
 
 
-def test_files_that_only_their_owner_may_read_get_one_warning(run_cli):
+def test_project_that_only_its_owner_may_read_gets_one_warning(run_cli):
     tree = {f"dist/{number}.yml": "" for number in range(50)} | {"setup.sh": "#!/bin/sh\n"}
     write_project(tree, settings='setup = "setup.sh"')
-    for name in tree:
+    for name in (*tree, "cluster.toml"):
         Path(name).chmod(0o600)
     (warning,) = list_warnings(run_cli)
     assert_names(warning, "setup.sh", "dist/0.yml", "`secrets`")
     assert len(warning) < 600
+
+
+@pytest.mark.parametrize(
+    ("name", "files"),
+    [
+        ("dist/my settings.py", None),
+        ("dist/tests/settings.py", None),
+        ("dist/a.py", {"/opt/app": "dist", "/opt/app/a.py": "dist/a.py"}),
+        ("app.conf", {"/etc/app.conf": "app.conf"}),
+    ],
+)
+def test_file_that_only_its_owner_may_read_is_refused(run_cli, expect_error, name, files):
+    write_project({name: "PASSWORD = 'of nobody'"}, files)
+    Path(name).chmod(0o600)
+    refusal = expect_error("plan")
+    assert_names(refusal, name, "`secrets`")
+    follow_acceptance(refusal)
+    assert list_warnings(run_cli) == []
+
+
+def test_warning_for_a_key_does_not_hide_a_private_mode(expect_error):
+    write_project({"dist/server": b"\x7fELF\0" + make_key()})
+    Path("dist/server").chmod(0o700)
+    assert_names(expect_error("plan"), "chmod a+r dist/server")
+
+
+def test_private_mode_in_a_library_is_accepted(run_cli):
+    write_project({"dist/node_modules/a/index.js": ""})
+    Path("dist/node_modules/a/index.js").chmod(0o600)
+    assert list_warnings(run_cli) == []
+
+
+def make_key():
+    return subprocess.check_output(["openssl", "genpkey", "-algorithm", "ed25519"])
+
+
+def test_samples_of_a_test_suite_cause_one_warning(run_cli):
+    samples = {"key.pem": make_key(), ".env": b"A=1", "a.db": b"SQLite format 3\0"}
+    directories = ["lib/test/certdata", "Tests", "src/__tests__", "spec", "a/fixtures", "testdata"]
+    write_project({f"dist/{d}/{name}": samples[name] for d in directories for name in samples})
+    (warning,) = list_warnings(run_cli)
+    assert_names(warning, "key.pem", "`secrets`")
+
+
+@pytest.mark.parametrize(
+    ("name", "files"),
+    [
+        ("dist/.env", {"/srv/test": "dist"}),
+        ("dist/latest/.env", None),
+        ("tests/dist/.env", {"/opt/app": "tests/dist"}),
+    ],
+)
+def test_name_that_only_resembles_a_test_suite_excuses_nothing(expect_error, name, files):
+    write_project({name: "PASSWORD=of nobody"}, files)
+    assert_names(expect_error("plan"), name, "`secrets`")
+
+
+@pytest.mark.parametrize("mode", [0o644, 0o600], ids=oct)
+def test_sample_key_in_a_bundle_is_accepted_by_the_printed_entry(run_cli, expect_error, mode):
+    write_project({"dist/server.js": b"const SAMPLE = `" + make_key() + b"`;"})
+    Path("dist/server.js").chmod(mode)
+    refusal = expect_error("plan")
+    assert refusal.index("`secrets`") < refusal.index('"/opt/app/server.js" = "dist/server.js"')
+    follow_acceptance(refusal)
+    assert list_warnings(run_cli) == []
 
 
 def test_sqlite_databases_outside_libraries_are_refused(run_cli, expect_error):
