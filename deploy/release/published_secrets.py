@@ -29,6 +29,10 @@ class ServingCluster(Protocol):
     def serving_application(self) -> Application | None:
         """The release entry of that version, or the latest one if that cannot be found."""
 
+    @property
+    def has_latest_version_failed(self) -> bool:
+        """Whether a node reports that the rollout of the latest version has failed."""
+
 
 class UnpublishedSecretError(CommandError):
     """Raised if a secret has neither a file nor a published value."""
@@ -44,8 +48,8 @@ def load_secrets(
     """Return the secrets by name, taking each one whose file is missing from `release`.
 
     The version that serves supplies those that `release` has dropped, and all of them if the files
-    `setup` go back to that version. Raise `CommandError` if such a secret was never published, or
-    cannot be decrypted.
+    `setup` go back to that version, or if `release` has changed only secrets and has failed. Raise
+    `CommandError` if such a secret was never published, or cannot be decrypted.
     """
     local = read_secret_files(paths)
     secrets = {name: content for name, content in local.items() if content is not None}
@@ -60,11 +64,15 @@ def load_secrets(
             f" because {key_file} does not decrypt it. {RECOVER_HINT}"
         )
     has_new_files = setup is not None and not has_files(latest, setup, key_file)
-    if cluster and (has_new_files or not published.keys() >= set(missing)):
+    has_failed = cluster is not None and cluster.has_latest_version_failed
+    if cluster and (has_new_files or has_failed or not published.keys() >= set(missing)):
         serving = cluster.serving_application
         serving_secrets = decrypt_secrets(serving, key_file) or {}
         is_revert = has_new_files and has_files(serving, setup or {}, key_file)
-        published = published | serving_secrets if is_revert else serving_secrets | published
+        if is_revert or (has_failed and have_same_files(latest, serving, key_file)):
+            published = published | serving_secrets
+        else:
+            published = serving_secrets | published
     for name in missing:
         if name not in published:
             raise UnpublishedSecretError(
@@ -80,6 +88,11 @@ def has_files(application: Application | None, setup: SetupFiles, key_file: Path
     return decrypt_checksums(application, key_file)[1] == format_checksums(setup)
 
 
+def have_same_files(first: Application | None, second: Application | None, key_file: Path) -> bool:
+    """Return whether two published versions differ at most in their secrets."""
+    return decrypt_checksums(first, key_file)[1] == decrypt_checksums(second, key_file)[1]
+
+
 def is_serving_version_unread(cluster: ServingCluster) -> bool:
     """Return whether the nodes serve a version whose release is not at hand, as in `plan`."""
     serving = cluster.serving_application
@@ -93,8 +106,9 @@ def review_secrets(
 
     A secret without a file is faulty if neither `release` nor the version that serves can have it.
     """
+    secrets = {}
     try:
-        load_secrets(settings.secrets, release, key_file, cluster)
+        secrets = load_secrets(settings.secrets, release, key_file, cluster)
     except UnpublishedSecretError:
         if not is_serving_version_unread(cluster):
             raise
@@ -103,8 +117,12 @@ def review_secrets(
         versions = (release.application, cluster.serving_application) if release else ()
         return any((decrypt_secrets(v, key_file) or {}).get(name) == content for v in versions)
 
+    latest = decrypt_secrets(release.application if release else None, key_file) or {}
     messages = [
         f"The secret {name} keeps its published value, as its file is missing."
+        if secrets.get(name) == latest.get(name)
+        else f"The secret {name} returns to its value in the version that serves, as its file is"
+        " missing."
         for name, content in read_secret_files(settings.secrets).items()
         if content is None
     ]

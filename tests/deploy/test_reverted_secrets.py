@@ -64,13 +64,27 @@ def test_correction_finds_the_secrets_of_both_versions(app):
     assert decrypt_published_secrets(app) == SERVING | {"token": b"new"}
 
 
-@pytest.mark.parametrize(
-    ("failing", "next_setup", "code"), [(FAILING_SETUP, CORRECTED_SETUP, 0), (SETUP, SETUP, 1)]
-)
-def test_correction_and_retry_keep_a_changed_password(app, failing, next_setup, code):
-    fail_release(app, {"db-password": b"new"}, failing)
+@pytest.mark.parametrize(("next_setup", "code"), [(CORRECTED_SETUP, 0), (FAILING_SETUP, 1)])
+def test_correction_and_retry_of_new_files_keep_a_changed_password(app, next_setup, code):
+    fail_release(app, {"db-password": b"new"})
     write_secrets(app, {"db-password": None}, next_setup)
     app.publish(code=code)
+    assert decrypt_published_secrets(app) == {"db-password": b"new"}
+
+
+@pytest.mark.parametrize("setup", [SETUP, CORRECTED_SETUP], ids=["same files", "other files"])
+def test_password_that_has_failed_by_itself_is_not_shipped_again(app, setup):
+    fail_release(app, {"db-password": b"mistyped"}, SETUP)
+    write_secrets(app, {"db-password": None}, setup)
+    assert_names(app.publish(), "db-password", "the version that serves")
+    assert decrypt_published_secrets(app) == SERVING
+
+
+def test_password_that_is_still_being_rolled_out_is_kept(app):
+    serving = fail_release(app, {"db-password": b"new"}, SETUP)
+    app.cluster.extra_status = lambda _name: {"application": serving}
+    write_secrets(app, {"db-password": None}, CORRECTED_SETUP)
+    app.publish("--no-wait")
     assert decrypt_published_secrets(app) == {"db-password": b"new"}
 
 

@@ -15,6 +15,7 @@ from deploy.release.publish import MAX_SCANNED_GENERATIONS, ReleaseSite, fetch_n
 from deploy.release.version_changes import Version, download_file
 from deploy.state_dir import StateDir
 from deploy.status.judging.cluster_view import fetch_cluster_view
+from deploy.status.judging.version_state import has_version_failed
 from deploy.status.reading.fetch import load_cluster_endpoints
 from deploy.status.reading.node_view import NodeView
 from deploy.status.reading.port_probe import omit_port_test
@@ -45,6 +46,12 @@ class RunningCluster:
         # An active node that is trying a new version reports none.
         current.sort(key=lambda node: not node.is_elected)
         return current[0].application if current else None
+
+    @property
+    def has_latest_version_failed(self) -> bool:
+        """Whether a node reports that the rollout of the latest version has failed."""
+        latest = self.release.application if self.release else None
+        return any(has_version_failed(node, latest) for node in self.nodes)
 
     @cached_property
     def serving_application(self) -> Application | None:
