@@ -1,6 +1,7 @@
 """Describe the places that cluster.toml does not list, and word the lines that would list them."""
 
 import json
+import re
 from collections.abc import Iterable, Iterator
 from pathlib import PurePosixPath
 from typing import Annotated, NamedTuple
@@ -18,6 +19,8 @@ EVIDENCE_TEXTS = {
     "open": "the service has had a file in it open for writing",
     GUESSED: "root has written to it, perhaps for the service",
 }
+ANONYMOUS_VOLUME_PATTERN = re.compile(r"(/.*/volumes)/[0-9a-f]{64}/_data")
+"""Matches a volume that an image declares and no option mounts. Each container gets a new one."""
 
 
 class UnlistedPlace(NamedTuple):
@@ -26,6 +29,12 @@ class UnlistedPlace(NamedTuple):
     path: Annotated[str, "path"]
     evidence: Annotated[str, "evidence"]  # This is a key of `EVIDENCE_TEXTS`.
     can_be_shared: Annotated[bool, "shareable"] = True
+
+    @property
+    def volume_store(self) -> str | None:
+        """The directory of all volumes if the place is an anonymous volume, or else None."""
+        volume = ANONYMOUS_VOLUME_PATTERN.fullmatch(self.path)
+        return volume[1] if volume else None
 
     @property
     def is_certain(self) -> bool:
@@ -64,7 +73,10 @@ class UnlistedData(NamedTuple):
 
 def select_outermost_places(places: Iterable[UnlistedPlace]) -> tuple[UnlistedPlace, ...]:
     """Return the places in order, without those that another one would take to the shared disk."""
-    by_path = {place.path: place for place in places}
+    by_path = {
+        place.path: place._replace(can_be_shared=False) if place.volume_store else place
+        for place in places
+    }
 
     def is_covered(place: UnlistedPlace) -> bool:
         parents = (by_path.get(str(name)) for name in PurePosixPath(place.path).parents)
@@ -82,7 +94,9 @@ def format_lines_to_paste(data: UnlistedData) -> list[str]:
     shared = [
         path for path in shareable if not is_inside_any(PurePosixPath(path).parent, shareable)
     ]
-    local = [place.path for place in data.places if not place.can_be_shared]
+    local = sorted(
+        {place.volume_store or place.path for place in data.places if not place.can_be_shared}
+    )
     # Nothing may be listed inside a shared directory, or at systemd's link to a dynamic user's.
     replaced = [*shared, *(path.replace("/var/lib/private/", "/var/lib/") for path in shared)]
 
@@ -104,7 +118,15 @@ def explain_unlisted_data(data: UnlistedData) -> Iterator[str]:
     yield "Set these lines in the [service] table of cluster.toml:"
     yield from (f"  {line}" for line in format_lines_to_paste(data))
     for place in data.places:
-        if not place.can_be_shared:
+        if place.volume_store:
+            yield (
+                f"{place.path} is an anonymous volume, which the next container will not get. If"
+                " it holds data, save that data before you publish, while the container still runs."
+                " Then mount one of `directories` in its place with --volume, and restore the data"
+                f" there. Once that version serves, remove {place.volume_store} from"
+                " `local_directories` again."
+            )
+        elif not place.can_be_shared:
             yield (
                 f"{place.path} cannot be on the shared disk. If it holds data, make the service"
                 " keep that data in one of `directories`."

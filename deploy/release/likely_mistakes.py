@@ -103,11 +103,11 @@ def find_mistake(file: ShippedFile, content: bytes) -> Mistake | None:
         return Mistake.VIRTUAL_ENVIRONMENT
     has_key = PRIVATE_KEY_PATTERN.search(content, 0, PART_BYTES)
     # Libraries and test suites come with their authors' own settings, and with sample keys.
-    if file.is_in_library or TESTS_PATTERN.search(file.copied_name):
-        return Mistake.EMBEDDED_KEY if has_key else None
+    is_exempt = file.is_in_library or TESTS_PATTERN.search(file.copied_name)
     is_meant = file.has_own_entry and file.mode & stat.S_IROTH
-    if is_meant and file.copied_name:
-        return None
+    is_accepted = is_meant and file.copied_name
+    if is_exempt or is_accepted:
+        return Mistake.EMBEDDED_KEY if has_key and not is_accepted else None
     if not is_meant and content.startswith(SQLITE_HEADER):
         return Mistake.DATABASE
     if has_key and b"\0" not in content:

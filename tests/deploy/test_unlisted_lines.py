@@ -8,6 +8,7 @@ from agent.features.unlisted_data import describe_unlisted_data
 from agent.util.reason import Reason
 from deploy.operations.change import rollout_progress
 from deploy.operations.lab.rollout import describe_rollout_failure, follow_rollout
+from deploy.status.explaining.sharing_steps import explain_stranded_data
 from deploy.status.judging.cluster_view import fetch_cluster_view
 from deploy.status.reading.fetch import load_cluster_endpoints
 from tests.deploy import test_strict_publish
@@ -42,6 +43,18 @@ def test_parent_replaces_the_entries_inside_it():
         'directories = ["/srv/ab", "/srv/a"]',
         "local_directories = []",
     ]
+
+
+def test_advice_for_an_anonymous_volume_still_fits_after_the_next_start():
+    store = "/var/lib/containers/storage/volumes"
+    places = tuple(UnlistedPlace(f"{store}/{digit * 64}/_data", "volume") for digit in "ab")
+    advice = explain_stranded_data({"node1": UnlistedData(places, ("/srv/container",))}, "node1")
+    assert '  directories = ["/srv/container"]' in advice.splitlines()
+    assert f'  local_directories = ["{store}"]' in advice.splitlines()
+    assert "save that data before you publish" in advice
+    assert "--volume" in advice
+    assert "disk.py" not in advice
+    assert UnlistedData(places).compare_with(["/srv/container"], [store]).places == ()
 
 
 @pytest.mark.slow
