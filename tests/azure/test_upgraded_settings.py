@@ -9,6 +9,7 @@ from deploy.release.edit import build_agent
 from tests.azure.support.helpers import list_mutations
 from tests.azure.support.templates import generate_template
 from tests.azure.test_production_review import drop_custom_data
+from tests.support.printed_lines import paste_printed_lines
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 OWN_PROJECTS = {
@@ -61,7 +62,6 @@ def test_upgrade_writes_to_no_resource_and_can_go_back(operator, run_released, p
         )
     config.write_text(access + text)
     run_released(*operator.build_arguments("up", "--yes"))
-    old_template = run_released(*operator.build_arguments("template"))
     created = read_release(operator)
     operator.azure.log.records.clear()
 
@@ -70,11 +70,14 @@ def test_upgrade_writes_to_no_resource_and_can_go_back(operator, run_released, p
     assert read_release(operator)["settings"] == created["settings"]
     operator.run("plan").expect_success()
 
-    old_template = json.JSONDecoder().raw_decode(old_template)[0]
-    assert drop_custom_data(generate_template(operator)) == drop_custom_data(old_template)
-
     run_released("publish", "--downgrade", "--no-wait")
     run_released(*operator.build_arguments("up", "--yes"))
     assert read_release(operator)["files"] == created["files"]
     assert read_release(operator)["settings"] == created["settings"]
     assert [one for one in list_mutations(operator.azure) if "/subscriptions/" in one.path] == []
+
+    if project in OWN_PROJECTS:  # A template is made without Azure, so it needs these settings.
+        paste_printed_lines(operator.run("template").expect_error(), config)
+    old_template = run_released(*operator.build_arguments("template"))
+    old_template = json.JSONDecoder().raw_decode(old_template)[0]
+    assert drop_custom_data(generate_template(operator)) == drop_custom_data(old_template)
