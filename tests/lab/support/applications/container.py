@@ -35,6 +35,7 @@ busybox cat ${number:-*}
 """
 SERVER = f"""
 echo "The server begins" > /dev/stdout || exit # opened by path, as nginx and Apache do
+busybox touch /outside 2> /var/lib/registry/.outside
 trap 'echo by its own signal > /var/lib/registry/.ended; kill $!; exit' INT
 busybox httpd -f -p {PORT} -h /srv &
 wait
@@ -103,4 +104,6 @@ def check(cluster):
     assert (
         SHARED_DIR / "cluster-directories/srv-container/.ended"
     ).read_text() == "by its own signal\n"
+    # A write outside FOLDER has to fail, because the next start would delete it.
+    assert "Read-only" in (SHARED_DIR / "cluster-directories/srv-container/.outside").read_text()
     assert "The server begins" in cluster.shell("node1", "journalctl", "--unit=container")
