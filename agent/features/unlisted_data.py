@@ -111,10 +111,16 @@ def search_node(paths: Paths) -> tuple[UnlistedData, bool]:
 def describe_unlisted_data(data: UnlistedData) -> NodeWarning:
     """Return the warning about a service whose `[service]` table lacks places."""
     lines = " and ".join(format_lines_to_paste(data))
+    remedy = f"set {lines} in [service], and run {PUBLISH_COMMAND}"
+    if any(place.volume_store for place in data.places):
+        remedy = (
+            "save the data of the anonymous volume while its container still runs, mount one of"
+            f" `directories` in its place with --volume, {remedy}"
+        )
     return NodeWarning(
         "data_not_shared",
         f"the service has files in {', '.join(data.paths)}, which a failover leaves behind",
-        f"set {lines} in [service], and run {PUBLISH_COMMAND}",
+        remedy,
     )
 
 

@@ -53,6 +53,7 @@ def test_advice_for_an_anonymous_volume_still_fits_after_the_next_start():
     assert f'  local_directories = ["{store}"]' in advice.splitlines()
     assert "save that data before you publish" in advice
     assert "--volume" in advice
+    assert "save the data" in str(describe_unlisted_data(UnlistedData(places)))
     assert "disk.py" not in advice
     assert UnlistedData(places).compare_with(["/srv/container"], [store]).places == ()
 
