@@ -8,7 +8,7 @@ promotion starts the units.
 import contextlib
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from agent.disk.device import DISK_RUNTIME_DIR, is_active_with_disk
@@ -60,6 +60,19 @@ def list_directories_pausing_service() -> set[Path]:
     return decode_directory_names(names, PAUSED_PREFIX) if is_active_with_disk() else set()
 
 
+def stop_upheld_units(units: Collection[str]) -> None:
+    """Stop the units that systemd has started again, because they stopped before their upholder."""
+    for _ in units:  # Each round ends at least one link of a chain of `Upholds=`.
+        upheld = [
+            name
+            for name, unit in query_units(units, "ActiveState", "UpheldBy").items()
+            if unit.get("UpheldBy") and unit["ActiveState"] not in ("inactive", "failed")
+        ]
+        if not upheld:
+            return
+        call_systemctl("stop", upheld)
+
+
 @contextlib.contextmanager
 def pause_service(directory: Path) -> Iterator[None]:
     """Stop the service for the duration of the `with` block, so that a directory can be moved.
@@ -88,6 +101,7 @@ def pause_service(directory: Path) -> Iterator[None]:
     write_atomic(get_paused_units_path(directory), " ".join(sorted(units_to_restart)), sync=True)
     try:
         call_systemctl("stop", running_units)
+        stop_upheld_units(running_units)
         yield
     finally:
         resume_service(directory)

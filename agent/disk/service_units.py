@@ -18,7 +18,7 @@ MANAGED_UNITS_PATH = Path("/etc/bootstrap/service")  # The agent lists the servi
 SYSTEM_TARGETS = ("sysinit.target", "basic.target", "multi-user.target", "network-online.target")
 # Any ordinary service may be ordered before these targets.
 LATE_TARGETS = ("multi-user.target", "graphical.target", "shutdown.target", "active.target")
-DEPENDENCY_PROPERTIES = ("Wants", "Requires", "BindsTo")
+DEPENDENCY_PROPERTIES = ("Wants", "Upholds", "Requires", "BindsTo")
 SYSTEMCTL_TIMEOUT_SECONDS = 600
 
 CGROUP_DIR = Path("/sys/fs/cgroup")
@@ -48,8 +48,8 @@ def query_units(units: Collection[str], *properties: str) -> dict[str, dict[str,
 
 def list_service_units() -> set[str]:
     """Return the systemd units of the operator's service, which run only on the active node."""
-    # These are the units that are enabled in active.target.wants or active.target.requires.
-    units = {link.name for link in SYSTEM_UNIT_DIR.glob("active.target.[wr]*/*.*")}
+    # These are the units that are enabled in active.target.wants, .requires or .upholds.
+    units = {link.name for link in SYSTEM_UNIT_DIR.glob("active.target.[ruw]*/*.*")}
     # The agent also lists the units that it manages, with one name at the start of each line.
     with contextlib.suppress(FileNotFoundError):
         lines = MANAGED_UNITS_PATH.read_text(encoding="utf-8").splitlines()
@@ -67,8 +67,8 @@ def is_needed_on_every_node(unit: str) -> bool:
 def find_dependency_units() -> frozenset[str]:
     """Return the systemd services that the operator's service depends on, directly or indirectly.
 
-    The search follows Wants=, Requires= and BindsTo=. It does not enter the targets that stand for
-    the operating system, or the units that the cluster itself needs, such as Apache.
+    The search follows `DEPENDENCY_PROPERTIES`. It does not enter the targets that stand for the
+    operating system, or the units that the cluster itself needs, such as Apache.
     """
     service_units = list_service_units()
     visited = {*service_units, *SYSTEM_TARGETS, DISK_UNIT_NAME, "active.target"}

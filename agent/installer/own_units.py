@@ -66,11 +66,12 @@ def find_own_services(listed: Collection[str], shipped: Collection[str]) -> list
         return bool(path) and not is_generated and path.removeprefix("/usr") not in packaged
 
     def starts_at_boot(unit: UnitProperties) -> bool:
-        starters = f"{unit.get('WantedBy', '')} {unit.get('RequiredBy', '')}".split()
+        keys = ("WantedBy", "RequiredBy", "UpheldBy")
+        starters = [name for key in keys for name in unit.get(key, "").split()]
         targets = show_all_properties({name for name in starters if name.endswith(".target")})
         return not all(map(is_own, targets))
 
-    enabled = {link.name for link in Path(UNIT_DIR).glob("active.target.[wr]*/*.*")}
+    enabled = {link.name for link in Path(UNIT_DIR).glob("active.target.[ruw]*/*.*")}
     roots = {name for name in (*listed, *enabled) if "@." not in name}
     found: dict[str, UnitProperties] = {}
     visited: set[str] = set()

@@ -44,7 +44,7 @@ is_needed() {
         [ ! -L "$unit_dir/$wants/$1" ] || return 0
     done
     ! grep -qsF -- "$1" /etc/bootstrap/service || return 0
-    dependents=$(call_systemctl show --value --property=WantedBy,RequiredBy,BoundBy -- "$1") || return 0
+    dependents=$(call_systemctl show --value --property=WantedBy,UpheldBy,RequiredBy,BoundBy -- "$1") || return 0
     [ -n "$dependents" ]
 }
 

@@ -322,7 +322,7 @@ killer_pid=$!
 unit_dir=/etc/systemd/system
 units=
 for unit in $(
-    find $unit_dir -path '*/active.target.[wr]*/*' -type l -printf '%f '
+    find $unit_dir -path '*/active.target.[ruw]*/*' -type l -printf '%f '
     cut -d ' ' -f 1 /etc/bootstrap/service
     cut -s -d ' ' -f 2- stops
 ); do

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 
 from agent.service.dependencies import PULLS_IN_PROPERTIES
-from agent.service.systemd import ACTIVE_TARGET, TRIGGER_SUFFIXES, Unit, Units
+from agent.service.systemd import ACTIVE_TARGET, TRIGGER_SUFFIXES, WANTED_BY_PROPERTIES, Unit, Units
 
 Jobs = Mapping[str, set[str]]
 """The units of each job, by the name of the service that the trigger activates."""
@@ -27,7 +27,9 @@ def find_jobs(units: Units, managed: Collection[str], primary: Collection[str]) 
     on_demand = [name for name in managed if is_triggered_by(units[name], (".socket",))]
     insiders = {ACTIVE_TARGET, *managed}
     # The agent starts a managed unit on promotion if, for example, multi-user.target wants it.
-    wanted_outside = [name for name in managed if units[name].related("WantedBy") - insiders]
+    wanted_outside = [
+        name for name in managed if units[name].related(*WANTED_BY_PROPERTIES) - insiders
+    ]
     # These units run without any timer, so they and the units that they pull in are not jobs.
     roots = {*primary, *on_demand, *(set(wanted_outside) - set(triggered))}
     # Do not follow the dependencies of timers, because many list their own job in `Requires=`.

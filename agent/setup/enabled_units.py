@@ -62,12 +62,16 @@ def is_enabled_by_cluster_or_package(paths: SetupPaths, symlink: Path) -> bool:
 
 
 def list_service_symlinks(paths: SetupPaths) -> set[Path]:
-    """Return the `.wants` and `.requires` symlinks that enable units of the operator's service.
+    """Return the `.wants`, `.requires` and `.upholds` symlinks that enable units of the service.
 
     These are the symlinks by which active.target, or a unit of the service, pulls in another unit.
     Those that the cluster itself or a Debian package has created are left out.
     """
-    symlinks = glob_unit_symlinks(paths, "*.wants/*") | glob_unit_symlinks(paths, "*.requires/*")
+    symlinks = {
+        link
+        for suffix in ("wants", "requires", "upholds")
+        for link in glob_unit_symlinks(paths, f"*.{suffix}/*")
+    }
     enabled_units = {link.name for link in symlinks if get_wanting_unit(link) == "active.target"}
     service_units = {"active.target", *enabled_units, *read_active_only_units(paths)}
     # A server also belongs to the service if it wants an enabled unit. For example, a database

@@ -86,7 +86,7 @@ def list_service_packages() -> set[str]:
     """Return the service's `packages`, the packages that ship its units, and Apache."""
     description = json.loads(read_start(ROOT / "etc/bootstrap/setup/service.json") or "{}")
     patterns = []
-    for link in ROOT.glob("etc/systemd/system/active.target.[wr]*/*.*"):
+    for link in ROOT.glob("etc/systemd/system/active.target.[ruw]*/*.*"):
         patterns.append("*/systemd/system/" + re.sub(r"@.*\.", "@.", link.name))
     unit_owners = find_owners(*patterns).values() if patterns else ()
     return {"apache2", *description.get("packages", ())}.union(*unit_owners)

@@ -36,8 +36,10 @@ DISK_MOUNT_POINT = "/srv/active"
 UNIT_DIR = "etc/systemd/system"
 TRIGGER_SUFFIXES = (".timer", ".path")
 UNIT_PROPERTIES = (
-    "Id,ActiveState,Result,Wants,Requires,BindsTo,WantedBy,RequiredBy,BoundBy,TriggeredBy,Where"
+    "Id,ActiveState,Result,Wants,Upholds,Requires,BindsTo,WantedBy,UpheldBy,RequiredBy,BoundBy,"
+    "TriggeredBy,Where"
 )
+PULLS_IN_PROPERTIES = ("Wants", "Upholds", "Requires", "BindsTo")
 
 SYSTEMCTL_TIMEOUT_SECONDS = 30
 POLL_SECONDS = 0.2
@@ -180,7 +182,7 @@ def format_record(units: Collection[str], switchover_until: int) -> str:
 
 def list_service_units(*, only_primary: bool = False) -> set[str]:
     """Return the units of the service, or only those that `active.target` starts itself."""
-    names = {link.name for link in ROOT.glob(f"{UNIT_DIR}/active.target.[wr]*/*.*")}
+    names = {link.name for link in ROOT.glob(f"{UNIT_DIR}/active.target.[ruw]*/*.*")}
     # In this list of the agent, a second word names the unit that pulls the first one in.
     for words in map(str.split, read_file("etc/bootstrap/service").splitlines()):
         if len(words) == 1 or (words and not only_primary):
@@ -197,7 +199,7 @@ def find_permanent_units(units: Units) -> set[str]:
     """Return the units that a promotion starts. The agent keeps no job in its record."""
     pending = list(show_units(list_service_units(only_primary=True)).keys() & units.keys())
     for name, unit in units.items():
-        outside_owners = list_related_units(unit, "WantedBy") - units.keys()
+        outside_owners = list_related_units(unit, "WantedBy", "UpheldBy") - units.keys()
         if outside_owners and not unit.get("TriggeredBy"):
             pending.append(name)
     permanent = set(pending)
@@ -205,7 +207,7 @@ def find_permanent_units(units: Units) -> set[str]:
         name = pending.pop()
         if name.endswith(TRIGGER_SUFFIXES):
             continue
-        pulled_in = list_related_units(units[name], "Wants", "Requires", "BindsTo") & units.keys()
+        pulled_in = list_related_units(units[name], *PULLS_IN_PROPERTIES) & units.keys()
         pending += pulled_in - permanent
         permanent |= pulled_in
     return permanent
@@ -321,7 +323,7 @@ def find_outside_triggers(units: Units) -> set[str]:
     """Return the timers, paths and sockets that are not part of the service, but could start it."""
     owners: set[str] = set()
     for unit in units.values():
-        owners |= list_related_units(unit, "WantedBy", "RequiredBy", "BoundBy")
+        owners |= list_related_units(unit, "WantedBy", "UpheldBy", "RequiredBy", "BoundBy")
     triggers: set[str] = set()
     for name, unit in show_units(owners | units.keys()).items():
         for trigger in list_related_units(unit, "TriggeredBy"):

@@ -99,7 +99,8 @@ def select_files_of_service(
     names = set(list_unit_file_names(service)) if service else set()
     on_every_node = set()
     for file in candidates:
-        targets = " ".join(list_setting_values(file.content, "PartOf|WantedBy|RequiredBy")).split()
+        values = list_setting_values(file.content, "PartOf|WantedBy|UpheldBy|RequiredBy")
+        targets = " ".join(values).split()
         if "active.target" in targets:
             names.add(file.unit)
         elif "multi-user.target" in targets:
@@ -108,7 +109,7 @@ def select_files_of_service(
     while added := [file for file in candidates if file.unit in names and file not in selected]:
         selected += added
         for file in added:
-            pulled_in = list_setting_values(file.content, "Wants|Requires|BindsTo|Unit")
+            pulled_in = list_setting_values(file.content, "Wants|Upholds|Requires|BindsTo|Unit")
             for name in set(" ".join(pulled_in).split()) - on_every_node:
                 names |= {name, re.sub(r"@.*\.", "@.", name)}
             if file.unit.endswith((".timer", ".path", ".socket")):

@@ -93,6 +93,7 @@ def test_other_use_of_a_container_engine_is_accepted(lines):
     [
         ("/etc/systemd/system/shop.service.d/a.conf", PLAIN_UNIT),
         ("/etc/systemd/system/db@.service", f"[Unit]\nWants=db@1.service\n{PLAIN_UNIT}"),
+        ("/etc/systemd/system/db.service", f"[Unit]\nUpholds=db.service\n{PLAIN_UNIT}"),
     ],
 )
 def test_container_of_a_drop_in_or_a_dependency_is_refused(destination, unit):
