@@ -1,19 +1,21 @@
 """Word the steps that put a node's unlisted data on the shared disk."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import PurePosixPath
 
 from agent.data.unlisted import UnlistedData, explain_unlisted_data
-from deploy.release.directory_steps import format_disk_command
+from deploy.release.directory_steps import format_disk_command, list_steps_to_share
 from deploy.status.explaining.hints import format_name_list
 from deploy.status.explaining.unlisted_places import merge_reports
 
 
-def explain_stranded_data(found: Mapping[str, UnlistedData], active: str | None) -> str:
+def explain_stranded_data(
+    found: Mapping[str, UnlistedData], active: str | None, shared: Collection[str]
+) -> str:
     """Return the lines to paste and the commands to run, given the data of each node by name.
 
     Each command names its node. With `active` instead, a failover could make it share the empty
-    directory of another node.
+    directory of another node. `shared` has the directories that are on the disk already.
     """
     data = merge_reports(list(found.values()))
     lines = list(explain_unlisted_data(data))
@@ -32,7 +34,9 @@ def explain_stranded_data(found: Mapping[str, UnlistedData], active: str | None)
             "Before you publish, copy the directories that you have added to `directories` to the"
             " shared disk. The service is down during the copy:"
         )
-        commands = list_sharing_commands(paths_by_node, active, has_disk=data.has_shared_disk)
+        commands = list_sharing_commands(
+            paths_by_node, active, shared, has_disk=data.has_shared_disk
+        )
         lines += (f"  {command}" for command in commands)
     return "\n".join(lines)
 
@@ -43,7 +47,11 @@ def has_data_in(report: UnlistedData, directory: str) -> bool:
 
 
 def list_sharing_commands(
-    paths_by_node: Mapping[str, list[str]], active: str | None, *, has_disk: bool
+    paths_by_node: Mapping[str, list[str]],
+    active: str | None,
+    shared: Collection[str],
+    *,
+    has_disk: bool,
 ) -> Iterator[str]:
     """Yield the commands that share each node's directories, beginning with the active node."""
     if not has_disk:
@@ -53,6 +61,6 @@ def list_sharing_commands(
     for name in names:
         if name != active:
             yield f"active-passive switchover --to {name}"
-        yield format_disk_command(name, "add", *paths_by_node[name])
+        yield from list_steps_to_share(paths_by_node[name], shared, name)
     if names != [active]:
         yield "active-passive switchover off"
