@@ -70,13 +70,16 @@ def set_hidden_directories(directories: frozenset[Path]) -> None:
     that bypasses the tmpfs is installed for as long as any directory is hidden.
     """
     hidden = {mount.mount_point for mount in read_mounts() if mount.source == EMPTY_TMPFS_SOURCE}
-    for path in hidden - directories:
+    for path in sorted(hidden - directories):  # A parent comes before its subdirectories.
         # Mount propagation can duplicate a tmpfs at a path that is never shared, such as one inside
         # the shared disk. Skip a duplicate, because it goes away together with the original.
         is_shareable = find_path_problem(path) is None and not path.is_relative_to(LAB_DISK_DIR)
-        # No path leads to a tmpfs below a hidden parent.
-        if is_shareable and hidden.isdisjoint(path.parents):
-            unmount_empty_tmpfs(path)
+        if is_shareable:
+            # No path leads to a tmpfs below a hidden parent. The next loop hides the parent again.
+            for parent in sorted(hidden.intersection(path.parents)):
+                unmount_empty_tmpfs(parent)
+            if not any(map(shows_shared_copy, path.parents)):
+                unmount_empty_tmpfs(path)
     for path in sorted(directories):
         if path.is_dir() and not shows_empty_tmpfs(path) and not shows_shared_copy(path):
             mount_empty_tmpfs(path)

@@ -147,6 +147,22 @@ def test_parent_replaces_its_subdirectory_without_a_step_on_the_standby(nodes):
     assert node2.shell("cat /srv/app/data/table") == "photos"
 
 
+@pytest.mark.parametrize("is_active", [False, True])
+def test_cover_that_a_subdirectory_has_left_below_its_parent_is_removed(nodes, is_active):
+    node1, node2 = nodes
+    node1.shell(f"umount {DATA}; umount {DATA}" if is_active else ":")
+    node = node1 if is_active else node2
+    node.shell(f"mkdir {DATA}/child; mount -t tmpfs -o ro cluster-cover {DATA}/child")
+    node.shell(f"mount -t tmpfs -o ro cluster-cover {DATA}")
+    assert node.refresh() == []
+    if is_active:
+        node.disk(f"copy-back {DATA}")
+        assert node.read() == "orders"
+    else:
+        assert node.is_covered()
+    node.shell(f"! grep {DATA}/child /proc/self/mountinfo")
+
+
 def test_installation_forgets_the_directory_of_a_withdrawn_version(nodes, tmp_path):
     node2 = nodes[1]
     installer = InstallerNode(node2, tmp_path)
