@@ -376,7 +376,7 @@ def save_findings(findings: list[DiskFinding]) -> None:
     # Otherwise the agent would keep this node from becoming active.
     previous_findings = read_disk_findings(DISK_FINDINGS_PATH)
     was_unusable = any(finding.failure == PromotionFailure.CERTAIN for finding in previous_findings)
-    if was_unusable and not findings:
+    if was_unusable and all(finding.failure == PromotionFailure.NONE for finding in findings):
         with contextlib.suppress(DiskError):
             call_systemctl("reset-failed", [DISK_UNIT_NAME])
     write_atomic(DISK_FINDINGS_PATH, format_disk_findings(findings), sync=True)

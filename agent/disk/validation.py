@@ -6,13 +6,19 @@ A promotion and the regular check of a passive node both use `find_mount_obstacl
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
-from agent.disk.device import is_active_with_disk, is_disk_directory, list_disk_directory
+from agent.disk.device import (
+    DISK_RUNTIME_DIR,
+    is_active_with_disk,
+    is_disk_directory,
+    list_disk_directory,
+)
 from agent.disk.directories_conf import read_directories_conf
 from agent.disk.findings import DiskFinding, PromotionFailure
 from agent.disk.layout import (
     DISK_COMMAND,
     SHARED_COPIES_DIR,
     SHARED_COPIES_NAME,
+    encode_directory_name,
     get_shared_copy_path,
     validate_directory,
 )
@@ -174,7 +180,7 @@ def describe_unmounted_directory(directory: Path) -> DiskFinding:
     """Return the warning that the active node has not mounted a directory from the shared disk."""
     mount_command = f"`{DISK_COMMAND} mount-directories`"
     if shows_empty_tmpfs(directory):
-        # The tmpfs is read-only, so nothing has written to the local directory since the copy.
+        # The tmpfs is read-only. `find_exposed_local_copies` warns of writes before it was there.
         remedy = f"Run {mount_command}"
     else:
         remedy = (
@@ -188,6 +194,26 @@ def describe_unmounted_directory(directory: Path) -> DiskFinding:
         remedy,
         PromotionFailure.NONE,
     )
+
+
+def get_exposure_notice_path(directory: Path) -> Path:
+    """Return the flag which says that the service has run with a directory's stale local copy."""
+    return DISK_RUNTIME_DIR / f"was-exposed-{encode_directory_name(directory)}"
+
+
+def find_exposed_local_copies() -> Iterator[DiskFinding]:
+    """Yield a warning for each local copy that may have received writes of the service."""
+    for directory in sorted(read_directories_conf().stale_local_copies):
+        notice = get_exposure_notice_path(directory)
+        if notice.exists():
+            yield DiskFinding(
+                "disk_local_copy_exposed",
+                f"{directory} was unmounted while the node was active, so what the service wrote"
+                " meanwhile is only in the node's local copy",
+                "To recover such files, see docs/disk.md#the-directory-on-a-passive-node. Then run"
+                f" `rm {notice}`",
+                PromotionFailure.NONE,
+            )
 
 
 def find_stale_copies_in_use(*, is_active: bool) -> Iterator[DiskFinding]:
@@ -258,6 +284,7 @@ def list_disk_findings() -> list[DiskFinding]:
     directories = read_data_directories()
     findings = list(find_mount_obstacles(directories, list_new_directories(directories)))
     findings += find_owner_mismatches(read_file_owners())
+    findings += find_exposed_local_copies()
     if is_active_with_disk():
         for directory in directories:
             if directory.state == DirectoryState.MOVING_ON_THIS_NODE:

@@ -6,7 +6,7 @@ tests/agent/test_jobs.py and tests/agent/scripts/test_generator.py have the quic
 import pytest
 
 from tests.lab.support.cluster import list_test_suites
-from tests.lab.support.disk_lab import run_script
+from tests.lab.support.disk_lab import SLOW_SECONDS, run_script, succeeds
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.service_lab import ServiceLab, run_slow_command
 from tests.lab.test_escaping_processes import find_daemons
@@ -26,15 +26,15 @@ SHIPPED = {
 }
 FILES = {
     "web.service": "[Unit]\nUpholds=upheld.service tick.timer\nWants=common.service\n"
-    "[Service]\nExecStart=/usr/bin/python3 -m http.server -d /usr/share 8080\n",
+    "[Service]\nStateDirectory=web\nExecStart=/usr/bin/python3 -m http.server -d /usr/share 8080\n",
     "setup.sh": """#!/bin/sh -e
 mkdir -p /etc/systemd/system/web.service.upholds
 ln -sf ../linked.service /etc/systemd/system/web.service.upholds
 systemctl daemon-reload
 systemctl enable --now monitor.service
 """,
-    "cluster.toml": 'ports = ["8080"]\nsetup = ["setup.sh"]\n[service]\nunits = ["web"]\n'
-    + "[service.files]\n"
+    "cluster.toml": 'ports = ["8080"]\nsetup = ["setup.sh"]\ndisk_gib = 4\n[service]\n'
+    + 'units = ["web"]\ndirectories = ["/var/lib/web"]\n[service.files]\n'
     + "".join(f'"/etc/systemd/system/{name}" = "{name}"\n' for name in SHIPPED),
 }
 ON_EVERY_NODE = {"monitor", "common"}
@@ -77,3 +77,13 @@ def test_upheld_units_run_on_the_active_node_only(tmp_path, suite):
         active = lab.wait_until_active("node1", "node3")
         assert_workers_run_only_on(lab, active)
         run_script(lab, "node2", "systemctl kill --signal=CONT loader.service || :")
+
+        # disk.py restarts every unit that may have seen the local copy of a shared directory.
+        list_ids = "pgrep -f '^daemon-(upheld|nested)'"
+        old_ids = set(run_script(lab, active, list_ids).split())
+        run_script(lab, active, "cd /var/lib; echo kept > web/page; umount -l web; umount -l web")
+        is_back = "grep kept /var/lib/web/page && systemctl is-active web"
+        lab.wait_for("the directory", lambda: succeeds(lab, active, is_back), SLOW_SECONDS)
+        assert_workers_run_only_on(lab, active)
+        assert old_ids.isdisjoint(run_script(lab, active, list_ids).split())
+        lab.wait_for("a warning", lambda: "disk_local_copy_exposed" in lab.list_warning_codes())

@@ -390,13 +390,38 @@ def test_shared_directory_that_somebody_has_unmounted_is_mounted_again(sharing):
     assert node2.is_covered()
 
 
-def test_unmounted_directory_stays_so_if_its_local_copy_may_have_newer_data(sharing):
-    node1, _ = sharing
+def test_exposed_local_copy_is_replaced_by_the_shared_one_and_keeps_its_writes(sharing):
+    node1, node2 = sharing
     node1.shell(f"umount {DATA}; umount {DATA}")
     node1.write("newer")
     for _ in range(2):
-        assert node1.refresh() == [("disk_directory_unmounted", "none")]
-    assert node1.read_local() == "newer"
+        assert node1.refresh() == [("disk_local_copy_exposed", "none")]
+        assert node1.read() == "more orders"
+    node1.write("latest")
+    move_role(node1, node2)
+    assert (node1.read_local(), node2.read()) == ("newer", "latest")
+    assert node1.is_covered()
+    node1.shell(node1.disk("check").split("`")[-2])
+    assert node1.refresh() == []
+
+
+def test_service_is_restarted_if_it_may_have_read_the_local_copy(sharing):
+    node1, _ = sharing
+    node1.shell("ln -s ../shop.service /etc/systemd/system/active.target.wants/")
+    node1.fake_program(
+        "systemctl",
+        f"""case $1 in
+        show) for unit; do case $unit in *.service)
+            printf 'Id=%s\\nActiveState=active\\n\\n' $unit; esac; done ;;
+        stop | start) echo $1 $3 $(cat {DATA}/table 2> /dev/null) >> /run/restarts ;;
+        esac""",
+    )
+    node1.shell(f"umount {DATA}; : > /run/restarts")
+    node1.refresh()
+    assert node1.shell("cat /run/restarts") == ""
+    node1.shell(f"umount {DATA}; umount {DATA}")
+    node1.refresh()
+    assert node1.shell("cat /run/restarts") == "stop shop.service\nstart shop.service more orders"
 
 
 def test_operator_cannot_mount_or_unmount_the_disk_behind_the_cluster(sharing):
