@@ -103,9 +103,14 @@ find_cgroups() {
     add_cgroups_in_slice /sys/fs/cgroup
 }
 
+# After a write to cgroup.kill, some kernels also kill each process that systemd later starts in that cgroup, such as
+# the `umount` of a mount unit. So skip a cgroup that is known to be empty. That is as safe as a kill at the moment of
+# the read, which would have ended nothing.
 kill_cgroups() {
     for cgroup in $cgroups; do
-        echo 1 > "/sys/fs/cgroup/$cgroup/cgroup.kill"
+        if ! read -r first_event < "/sys/fs/cgroup/$cgroup/cgroup.events" || [ "$first_event" != "populated 0" ]; then
+            echo 1 > "/sys/fs/cgroup/$cgroup/cgroup.kill"
+        fi
     done
 }
 

@@ -484,6 +484,24 @@ def test_fencing_process_keeps_killing_until_systemd_answers(lease):
     assert not (lease.root / "kills").exists()
 
 
+@pytest.mark.parametrize(
+    ("events", "is_killed"),
+    [("populated 0\nfrozen 0\n", False), ("populated 1\n", True), ("", True), ("frozen 0\n", True)],
+)
+def test_fencing_process_spares_only_a_cgroup_that_is_known_to_be_empty(lease, events, is_killed):
+    lease.expire_in(0)
+    (lease.root / "starts").write_text("1 web.service\n")
+    (lease.root / "kills").write_text("web.service\n")
+    (lease.root / "active.slice").mkdir()
+    (lease.root / "active.slice/cgroup.events").write_text("populated 0\n")
+    cgroup = lease.root / "web.slice/web.service"
+    cgroup.mkdir(parents=True)
+    (cgroup / "cgroup.events").write_text(events)
+    write_program(lease.root / "systemctl", "true")
+    assert lease.start_keeper().wait() == 0
+    assert (cgroup / "cgroup.kill").exists() == is_killed
+
+
 @pytest.mark.parametrize("text", ["", "7", "7 soon later"])
 def test_malformed_lease_counts_as_expired(lease, text):
     (lease.root / "lease").write_text(text)
