@@ -48,7 +48,9 @@ def test_parent_replaces_the_entries_inside_it():
 def test_advice_for_an_anonymous_volume_still_fits_after_the_next_start():
     store = "/var/lib/containers/storage/volumes"
     places = tuple(UnlistedPlace(f"{store}/{digit * 64}/_data", "volume") for digit in "ab")
-    advice = explain_stranded_data({"node1": UnlistedData(places, ("/srv/container",))}, "node1")
+    advice = explain_stranded_data(
+        {"node1": UnlistedData(places, ("/srv/container",))}, "node1", ()
+    )
     assert '  directories = ["/srv/container"]' in advice.splitlines()
     assert f'  local_directories = ["{store}"]' in advice.splitlines()
     assert "save that data before you publish" in advice
