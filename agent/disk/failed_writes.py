@@ -1,17 +1,19 @@
 """Recognize a write that has failed because cluster.toml does not list its place.
 
-agent/installer/confinement.py makes such writes fail. `check` and `logs` explain them.
+agent/installer/confinement.py makes such writes fail. `status`, `check` and `logs` explain them.
 """
 
 import re
 from collections.abc import Collection, Iterable
 from pathlib import PurePosixPath
+from typing import NamedTuple
 
 from agent.disk.listed_places import (
     CROSS_DEVICE_ERROR,
-    PLACES_WITHOUT_ENTRY,
+    MAIL_PLACES,
     READ_ONLY_ERROR,
     is_inside_any,
+    list_places_without_entry,
 )
 
 FAILED_WRITE_PATTERN = re.compile(f"{READ_ONLY_ERROR}|readonly database", re.IGNORECASE)
@@ -26,6 +28,51 @@ PATH_BEFORE_ERROR_PATTERN = re.compile(
 MAX_MESSAGE_CHARS = 2000
 MAX_NAMED_PATHS = 3
 KERNEL_TREES = ("/dev", "/proc", "/sys")
+TEMPORARY_TREES = ("/tmp", "/var/tmp")  # noqa: S108
+HOMES_OF_ALL_NODES = ("/", "/root")  # An account without a home has "/".
+
+WRITE_REMEDY = (
+    "your own units may write only to listed places. Data belongs in one of `directories` in"
+    " [service]: give it a directory of its own, without code and outside /root, and list that"
+    " directory by its absolute path. List a directory in `local_directories` only if a move may"
+    " lose its content"
+)
+UPLOAD_REMEDY = (
+    "let the program create its temporary files in the place where they end up. For most programs,"
+    " add `Environment=TMPDIR=DIRECTORY` to the unit, with a directory inside that place"
+)
+RENAME_REMEDY = (
+    "let the program create its temporary files in the place where they end up, or list a common"
+    " parent without code instead of both places. The parent belongs in `directories`, unless a"
+    " move may lose all of its content. In that case it belongs in `local_directories`"
+)
+
+
+class FailedWrite(NamedTuple):
+    """A write that a unit has logged as failed."""
+
+    unit: str
+    path: str = ""  # This is empty for a rename, and if the log names no path.
+    rename_remedy: str = ""  # This is empty unless the write is a rename.
+
+    @property
+    def message(self) -> str:
+        """What has happened."""
+        if self.rename_remedy:
+            source = "one listed place"
+            if self.rename_remedy == UPLOAD_REMEDY:
+                source = "a temporary directory"
+            return (
+                f"{self.unit} could not move or link a file from {source} to another place, because"
+                " each is a mount point"
+            )
+        name = repr(self.path) if self.path else "a file that its log does not name"
+        return f"{self.unit} could not write to {name}"
+
+    @property
+    def remedy(self) -> str:
+        """What to do, as far as that is known without a look at the node."""
+        return self.rename_remedy or WRITE_REMEDY
 
 
 def find_unwritable_path(message: str) -> str | None:
@@ -39,39 +86,49 @@ def find_unwritable_path(message: str) -> str | None:
     return before[-1] if before else ""
 
 
-def explain_failed_writes(
+def choose_rename_remedy(message: str) -> str:
+    """Return the remedy for a failed rename, which depends on where the file comes from."""
+    paths = PATH_BEFORE_ERROR_PATTERN.finditer(message, 0, MAX_MESSAGE_CHARS)
+    is_upload = any(is_inside_any(PurePosixPath(path[0]), TEMPORARY_TREES) for path in paths)
+    return UPLOAD_REMEDY if is_upload else RENAME_REMEDY
+
+
+def select_distinct_writes(writes: Iterable[FailedWrite]) -> list[FailedWrite]:
+    """Return the first failure in each directory, and only a few for each unit."""
+    by_unit: dict[str, dict[object, FailedWrite]] = {}
+    for write in writes:
+        distinct = by_unit.setdefault(write.unit, {})
+        if len(distinct) < MAX_NAMED_PATHS:
+            directory = write.path and PurePosixPath(write.path).parent
+            distinct.setdefault((directory, write.rename_remedy), write)
+    return [write for distinct in by_unit.values() for write in distinct.values()]
+
+
+def find_failed_writes(
     messages: Iterable[tuple[str, str]], listed: Collection[str] = ()
-) -> list[str]:
-    """Return advice for each unit that has logged failed writes, given pairs of unit and message.
+) -> list[FailedWrite]:
+    """Return the distinct failures among pairs of unit and message.
 
     No entry would help for a path in one of the `listed` directories.
     """
-    ignored = (*KERNEL_TREES, *PLACES_WITHOUT_ENTRY, *listed)
-    paths_by_unit: dict[str, dict[PurePosixPath, str]] = {}
-    renaming_units = set()
+    # The mail queues stay out of this list, because they may be the service's data.
+    without_entry = set(list_places_without_entry((), HOMES_OF_ALL_NODES)).difference(MAIL_PLACES)
+    ignored = (*KERNEL_TREES, *without_entry, *listed)
+    writes = []
     for unit, message in messages:
         if FAILED_RENAME_PATTERN.search(message, 0, MAX_MESSAGE_CHARS):
-            renaming_units.add(unit)
+            writes.append(FailedWrite(unit, rename_remedy=choose_rename_remedy(message)))
         path = find_unwritable_path(message)
         if path is not None and not is_inside_any(PurePosixPath(path), ignored):
-            paths = paths_by_unit.setdefault(unit, {})
-            if path:
-                paths.setdefault(PurePosixPath(path).parent, path)  # One for each directory.
-    advice = []
-    for unit, paths in paths_by_unit.items():
-        names = ", ".join(map(repr, list(paths.values())[:MAX_NAMED_PATHS]))
-        advice.append(
-            f"{unit} could not write to {names or 'a file that its log does not name'}. Your own"
-            " units and jobs may write only to listed places. Data belongs in one of `directories`"
-            " in [service]: give it a directory of its own, without code and outside /root, and"
-            " list that directory by its absolute path. List a directory in `local_directories`"
-            " only if a move may lose its content. Then run `active-passive publish`"
-        )
-    advice.extend(
-        f"{unit} could not move or link a file from one listed place to another, because each is a"
-        " mount point. Let it create its temporary files in the place where they end up. If a move"
-        " may lose the content of both places, you can instead list their common parent in"
-        " `local_directories`. Then run `active-passive publish`"
-        for unit in sorted(renaming_units)
-    )
-    return advice
+            writes.append(FailedWrite(unit, path))
+    return select_distinct_writes(writes)
+
+
+def explain_failed_writes(
+    messages: Iterable[tuple[str, str]], listed: Collection[str] = ()
+) -> list[str]:
+    """Return advice for the failures that `find_failed_writes` finds."""
+    return [
+        f"{write.message}; {write.remedy}. Then run `active-passive publish`"
+        for write in find_failed_writes(messages, listed)
+    ]

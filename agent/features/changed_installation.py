@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
 from agent.disk.directories_conf import read_directories_conf
+from agent.disk.listed_places import EVERYWHERE
 from agent.features.periodic_check import PeriodicCheck
 from agent.installer.installed_paths import find_installed_entry
 from agent.packages.inventory import (
@@ -71,9 +72,13 @@ def list_edited_files(paths: Paths, installed_at: float) -> list[str]:
     root = str(paths.root).rstrip("/")
     # A version that has failed may have shared a directory in which this one has placeholders.
     shared = tuple(f"{path}/" for path in read_directories_conf(paths.root).stale_local_copies)
+    # The service may rewrite its files in these. With "/", they say nothing about a single file.
+    service = read_json(paths.config_dir / "setup/service.json", Mapping[str, Any]) or {}
+    local = [path for path in service.get("local_directories", ()) if path != EVERYWHERE]
+    skipped = (*shared, *(f"{prefix}{path}/" for path in local for prefix in ("", "/.")))
     touched = {}
     for recorded_path in records:
-        if recorded_path.startswith(shared):
+        if recorded_path.startswith(skipped):  # A link is recorded as /./PATH.
             continue
         try:
             status = os.lstat(root + recorded_path)

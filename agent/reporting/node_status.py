@@ -24,6 +24,7 @@ from agent.util.reason import Reason, collect_reason_fields
 
 OCCASIONAL_STATUS_KEYS = (
     "awaited_canary",
+    "confinement",
     "failed_setup",
     "jobs",
     "killed_stop",
@@ -56,6 +57,14 @@ class PeerStatus(NamedTuple):
     round_trip_seconds: Annotated[float | None, "round_trip_seconds"] = None  # The fastest of late.
     private_ip: Annotated[str, "private_ip"] = ""
     public_ip: Annotated[str, "public_ip"] = ""
+
+
+class ConfinementStatus(NamedTuple):
+    """The version that a node's `write_failed` warnings are about, and its closed directories."""
+
+    # This is empty for the version that the node was created with.
+    version_hash: Annotated[str, "version_hash"]
+    notes: Annotated[tuple[str, ...], "notes"] = ()
 
 
 class ReleaseStatus(NamedTuple):
@@ -171,6 +180,7 @@ class NodeStatus:
     ] = None
     # What the service has left on this node's own disk, outside the installed version's two lists.
     unlisted_data: Annotated[UnlistedData | None, "unlisted_data", OMIT_IF_DEFAULT] = None
+    confinement: Annotated[ConfinementStatus | None, "confinement", OMIT_IF_DEFAULT] = None
 
     # ---- Warnings
 

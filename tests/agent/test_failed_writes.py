@@ -44,13 +44,26 @@ def test_no_entry_is_advised_where_none_would_help():
     assert explain_failed_writes(messages, ["/var/lib/wiki"]) == []
 
 
+def test_gunicorn_of_an_account_without_a_home_causes_no_advice():
+    message = "Control server error: [Errno 30] Read-only file system: '/.gunicorn'"
+    assert explain_failed_writes([("wiki.service", message)]) == []
+
+
 @pytest.mark.parametrize(
     "message",
     [
         "OSError: [Errno 18] Invalid cross-device link: '/var/tmp/a' -> '/opt/wiki/cache/a'",
         "Error: EXDEV: cross-device link not permitted, rename '/tmp/a' -> '/var/cache/a'",
+        "rename /tmp/upload-1 /var/lib/wiki/a: invalid cross-device link",
     ],
 )
-def test_failed_rename_between_two_places_is_explained_once(message):
+def test_failed_upload_from_a_temporary_directory_leads_to_tmpdir_once(message):
     (advice,) = explain_failed_writes([("wiki.service", message)] * 2)
-    assert_names(advice, "wiki.service", "temporary files", "common parent")
+    assert_names(advice, "wiki.service", "temporary files", "TMPDIR")
+    assert "common parent" not in advice
+
+
+def test_failed_rename_between_shared_directories_leads_to_their_parent():
+    message = "rename /srv/wiki/new/a /srv/wiki/done/a: invalid cross-device link"
+    (advice,) = explain_failed_writes([("wiki.service", message)])
+    assert_names(advice, "common parent", "`directories`")

@@ -87,7 +87,7 @@ def project(cluster, monkeypatch):
 @pytest.fixture
 def service_port(project, monkeypatch):
     """Return a function that makes the service's port "open", "refusing" or "silent"."""
-    monkeypatch.setattr(rollout_progress, "MAX_OUTAGE_SECONDS", 0)
+    monkeypatch.setattr(rollout_progress, "compute_outage_limit_seconds", lambda _: 0)
     monkeypatch.setattr(verdict, "FETCH_TIMEOUT_SECONDS", 0.2)
     monkeypatch.setattr(
         "deploy.status.judging.cluster_view.PortProbe.__init__.__defaults__", (0.2,)

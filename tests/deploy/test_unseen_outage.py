@@ -4,10 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from agent.config.release import NodeSettings
 from agent.util.json_codec import to_json
 from agent.util.node_warning import NodeWarning
 from agent.util.reason import Reason
 from deploy.operations.change import rollout_progress
+from deploy.operations.change.apply_release import describe_killed_stops
 from deploy.status.judging.cluster_view import fetch_cluster_view
 from deploy.status.reading.fetch import load_cluster_endpoints
 from tests.deploy.support import fake_nodes
@@ -71,3 +73,21 @@ def test_way_back_is_promised_if_the_node_sees_the_outage(follow_outage):
     output = follow_outage((95, 0), outage=Reason("unserved", "web.service is restarting"))
     assert "goes back" in output
     assert "trial cannot see" not in output
+
+
+@pytest.mark.parametrize(("outage_seconds", "has_failed"), [(75, False), (200, True)])
+def test_stop_that_takes_all_of_its_time_fails_no_rollout(cluster, outage_seconds, has_failed):
+    view = fetch_cluster_view(load_cluster_endpoints(cluster.state))
+    settings = NodeSettings(20, 2, 2, "private", scheduled_events=True, failback="auto")
+    release = SimpleNamespace(generation=0, application=None, settings=settings)
+    monitor = rollout_progress.RolloutMonitor(SimpleNamespace(echo=print, state_dir=cluster.state))
+    monitor.is_on_all_nodes = True
+    monitor.measure_outage_seconds = lambda: outage_seconds
+    assert monitor.has_failed(view, release) == has_failed
+
+
+def test_killed_stop_leads_to_a_shorter_limit(cluster):
+    killed = "web.service was killed: the stop took longer than `stop_seconds` (60 s)"
+    cluster.set_status("node2", "passive", killed_stop=killed)
+    (warning,) = describe_killed_stops(fetch_cluster_view(load_cluster_endpoints(cluster.state)))
+    assert_names(warning, killed, "shorter `stop_seconds`")

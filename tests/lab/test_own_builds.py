@@ -87,4 +87,4 @@ def test_builds_of_npm_and_pip_are_rolled_out_and_fail_over(tmp_path):
         successor = lab.wait_until_active("node2", "node3")
         wait_for_answer(lab, 8080, f"express on {successor}")
         wait_for_answer(lab, 8081, f"bottle on {successor}")
-        assert "file_edited" not in lab.list_warning_codes(successor)
+        assert {"file_edited", "write_failed"}.isdisjoint(lab.list_warning_codes(successor))

@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable
 
 from agent.config.release import Release
+from agent.config.settings import DEFAULT_PLANNED_STOP_SECONDS
 from agent.rules.application_rollout import ROLLOUT_ABSENCE_TIMEOUT_SECONDS
 from agent.util.reason import remove_durations
 from deploy.lab import LAB_STATE_DIR
@@ -24,6 +25,7 @@ from deploy.status.explaining.lab_memory import (
 )
 from deploy.status.explaining.trial import describe_trial
 from deploy.status.explaining.unlisted_places import explain_refused_version
+from deploy.status.explaining.write_problems import list_write_problems
 from deploy.status.judging.cluster_view import ClusterView, Verdict, find_lagging_nodes
 from deploy.status.judging.shared_data import describe_directories_of_failed_version
 from deploy.status.judging.version_state import (
@@ -37,7 +39,7 @@ from deploy.status.reading.node_view import NodeView
 
 ROLLOUT_TIMEOUT_SECONDS = 3600.0
 MAX_OUTAGE_SECONDS = 60.0
-"""Once all nodes have the new version, a longer outage than this means that the rollout failed."""
+"""Once all nodes have the new version, an outage may outlast the service's stop by this much."""
 PLANNED_MOVE_SECONDS = 30.0
 """A rollout moves the service on purpose, so a shorter outage than this needs no explanation."""
 FAILBACK_WAIT_SECONDS = 30.0
@@ -56,6 +58,7 @@ class ProgressLog:
         self.echo = echo
         self.started_at = time.monotonic()
         self.last_messages: dict[str, str] = {}
+        self.reported_writes: set[str] = set()
 
     def report(self, name: str, message: str) -> None:
         """Print a message, unless it is empty or repeats the last one apart from durations."""
@@ -63,6 +66,13 @@ class ProgressLog:
         if message and self.last_messages.get(name) != stable_text:
             self.echo(f"{time.monotonic() - self.started_at:6.1f} s  {name}: {message}")
             self.last_messages[name] = stable_text
+
+    def report_writes(self, view: ClusterView, version: str | None) -> None:
+        """Print once where the units of a version cannot write, or have failed to."""
+        for message in list_write_problems(view.nodes, version):
+            if message not in self.reported_writes:
+                self.reported_writes.add(message)
+                self.echo(f"warning: {message}.")
 
 
 class RolloutMonitor:
@@ -171,6 +181,7 @@ class RolloutMonitor:
                 self.progress.report(node.node, f"version {version} is installed")
             elif not node.failed_rollout_node:  # `has_failed` prints a failure, and only once.
                 self.progress.report(node.node, node.rollout_message or "")
+        self.progress.report_writes(view, version)
         self.hidden_changes.observe(view, version)
         self.progress.report("shared disk", self.hidden_changes.warning or "")
         self.progress.report("action needed", describe_needed_action(view))
@@ -224,11 +235,12 @@ class RolloutMonitor:
         if self.is_lab and is_lab_full():
             self.has_seen_full_lab = True
             return True  # The nodes may be unable even to report a failure.
-        limit_seconds = MAX_OUTAGE_SECONDS
-        if self.failback_due_at:
-            limit_seconds += view.max_move_seconds
-        if self.is_on_all_nodes and self.measure_outage_seconds() > limit_seconds:
-            return True
+        if self.is_on_all_nodes:
+            limit_seconds = compute_outage_limit_seconds(release)
+            if self.failback_due_at:
+                limit_seconds += view.max_move_seconds
+            if self.measure_outage_seconds() > limit_seconds:
+                return True
         lagging_nodes = find_lagging_nodes(view, release.generation)
         for node in view.nodes:
             if has_refused_release(node, release):
@@ -246,6 +258,12 @@ class RolloutMonitor:
         is_refused = not lagging_nodes and is_version_refused(view, get_version(release))
         has_ended = self.has_ended_without_standbys(view, release)
         return is_refused or (has_ended and not self.accepts_failing_standbys(view, release))
+
+
+def compute_outage_limit_seconds(release: Release) -> float:
+    """Return after how long an outage means that a rollout has failed."""
+    stop_seconds = release.settings.by_name.get("stop_seconds") or DEFAULT_PLANNED_STOP_SECONDS
+    return float(stop_seconds) + MAX_OUTAGE_SECONDS
 
 
 def get_version(release: Release) -> str | None:

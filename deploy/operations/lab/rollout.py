@@ -144,6 +144,7 @@ def follow_rollout(
             progress.report(node.node, describe_node_progress(node, version))
             if judge_version(node, version) == VersionState.INSTALLED:
                 hidden_changes = describe_hidden_changes(node) or hidden_changes
+        progress.report_writes(view, version)
         if is_version_refused(view, version):
             break
         progress.report("action needed", describe_needed_action(view))

@@ -209,3 +209,13 @@ def test_hidden_change_to_a_large_file_that_0_13_3_has_recorded_can_take_effect(
     path.write_bytes(bytes(20 * MB))
     wanted = f"{20 * MB} bytes {hashlib.sha256(bytes(16 * MB)).hexdigest()}"
     assert is_change_in_effect(HiddenChange(str(path), "content", "", wanted, "5f3a9c01"))
+
+
+@pytest.mark.parametrize(("local", "edited"), [("/opt/app/cache", []), ("/", ["cache/routes"])])
+def test_file_that_the_service_rewrites_in_a_local_directory_is_no_edit(node, local, edited):
+    node.install({"cache/routes": "old", "cache.py": "old"})
+    description = node.paths.config_dir / "setup/service.json"
+    lists = {"local_directories": [local]}
+    description.write_text(json.dumps(json.loads(description.read_text()) | lists))
+    write_tree(node.app, {"cache/routes": "new", "cache.py": "new"})
+    assert node.list_edits() == [f"/opt/app/{name}" for name in ("cache.py", *edited)]

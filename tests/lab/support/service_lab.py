@@ -64,7 +64,9 @@ class ServiceLab(BootedLab):
         """Boot the lab, and yield once node1 is active. No two nodes may ever be active."""
         options = (*options, f"--suite={self.suite}", f"--period-seconds={self.period_seconds}")
         with boot_lock():
-            run_slow_command("lab", "up", f"--config={self.config}", *options, checkout=checkout)
+            self.boot_output = run_slow_command(
+                "lab", "up", f"--config={self.config}", *options, checkout=checkout
+            )
         self.start_sampling()
         try:
             if checkout == CHECKOUT:  # An old cluster must have only releases of its own version.
