@@ -43,7 +43,6 @@ MAIL_SERVER_PATTERN = re.compile(r"(dovecot|exim4|nullmailer|opensmtpd|postfix|s
 
 # The installer makes writes to other places fail, and the agent finds those in the journal.
 CONFINEMENT_DROP_IN = "zz-writes-of-cluster.conf"  # With zz, it follows the operator's drop-ins.
-CRON_JOB_IDENTIFIER = "cron-job"
 READ_ONLY_ERROR = "read-only file system"
 CROSS_DEVICE_ERROR = "cross-device link"  # A `rename` cannot leave its place.
 
