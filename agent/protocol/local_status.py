@@ -72,6 +72,7 @@ class LocalService(NamedTuple):
     start_seconds: float = 60  # How long the service may take to start.
     stop_when_unfit: bool = False  # If unfit, step down even when no other node can take over.
     delays_handover: bool = False  # The shared disk is being flushed, or a package upgraded.
+    has_unlisted_data: bool = False  # A move would certainly leave data on this node's own disk.
     ports: tuple[str, ...] = ()  # The running service listens on these, such as "443/tcp".
 
 

@@ -62,6 +62,18 @@ def find_update_due_reason(
     return pending.reason if remaining_nodes >= context.majority else None
 
 
+def is_update_waiting_for_data(context: ClusterContext) -> bool:
+    """Return whether this node, if it is active, puts off its update because of unlisted data.
+
+    The update stays pending. A rollout then waits only for the agents of the passive nodes, so a
+    version that lists the data can end this wait. An OS update that has begun does not wait, since
+    it would hide a pending agent update from that rollout.
+    """
+    pending = context.software.pending_update
+    has_begun = pending is not None and pending.kind == UpdateKind.OS_PATCH_IN_PROGRESS
+    return context.service.has_unlisted_data and not has_begun
+
+
 def find_nodes_updating_first(
     context: ClusterContext, markers: Markers, *, is_active: bool
 ) -> set[str]:

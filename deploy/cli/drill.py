@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 
 from deploy.cli.cluster_selection import release_options
-from deploy.cli.options import PATH_TYPE
+from deploy.cli.options import PATH_TYPE, leave_data_option
 from deploy.operations.change.apply_release import ClusterSession, require_root_for_lab
 from deploy.operations.drill.failover import run_drill
 from deploy.operations.drill.report import (
@@ -28,8 +28,11 @@ EXIT_DRILL_FAILED = 1
     type=PATH_TYPE,
     help="File for the HTML report. Default: ./drill-TIME.html.",
 )
+@leave_data_option
 @release_options
-def drill_command(session: ClusterSession, report_file: Path | None, *, crash: bool) -> None:
+def drill_command(
+    session: ClusterSession, report_file: Path | None, *, crash: bool, leave_data: bool
+) -> None:
     """Fail over and back, and measure the outage for clients.
 
     Each move interrupts clients, so even a drill that passes reports failed requests. The result is
@@ -39,7 +42,7 @@ def drill_command(session: ClusterSession, report_file: Path | None, *, crash: b
     on an error or if no other node could take over.
     """
     require_root_for_lab(session.state_dir)
-    report = run_drill(session, crash=crash)
+    report = run_drill(session, crash=crash, leave_data=leave_data)
     if report_file is None:
         start_minute = report.started_at[: len("YYYY-MM-DDTHH:MM")].replace(":", "")
         report_file = Path(f"drill-{start_minute}Z.html")

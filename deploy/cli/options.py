@@ -112,6 +112,14 @@ key_option = click.option(
 )
 
 
+leave_data_option = click.option(
+    "--leave-data",
+    is_flag=True,
+    help="Do not ask, even if the active node has data in a directory that cluster.toml does not"
+    " list. That data stays behind.",
+)
+
+
 no_wait_option = click.option(
     "--no-wait",
     is_flag=True,

@@ -8,7 +8,7 @@ import re
 import pytest
 
 from tests.lab.support.cluster import boot_lock, run_cli
-from tests.lab.support.disk_lab import SLOW_SECONDS, run_script, switch_over
+from tests.lab.support.disk_lab import SLOW_SECONDS, run_script, switch_over, wait_until_active
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.service_lab import ServiceLab, copy_service, run_slow_command
 from tests.support.builds import write_tree
@@ -86,7 +86,8 @@ def test_new_state_directory_is_refused_and_late_data_stays_reported(tmp_path):
         assert lines in run_cli("status")
         assert lines in run_cli("check", "node1")
 
-        switch_over(lab, "node2")
+        run_cli("switchover", "--to=node2", "--leave-data")
+        wait_until_active(lab, "node2")
         assert_names(run_script(lab, "node2", "cat /var/lib/shop/orders"), "order")
         lab.power_off("node1")
         lab.power_on("node1")

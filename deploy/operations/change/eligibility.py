@@ -3,6 +3,7 @@
 import time
 
 from agent.config.release import Release
+from deploy.operations.change.left_data import find_waiting_move
 from deploy.status.judging.cluster_view import ClusterView
 
 
@@ -27,7 +28,7 @@ def list_eligible_nodes(view: ClusterView, release: Release) -> list[str]:
 
 def is_expected_node_active(view: ClusterView, release: Release) -> bool:
     """Return whether the most preferred eligible node is active, or need not take over yet."""
-    if not is_failback_immediate(release):
+    if not is_failback_immediate(release) or find_waiting_move(view):
         return True
     eligible_nodes = list_eligible_nodes(view, release)
     return bool(eligible_nodes) and view.active == eligible_nodes[0]
@@ -35,7 +36,7 @@ def is_expected_node_active(view: ClusterView, release: Release) -> bool:
 
 def describe_imminent_failback(view: ClusterView, release: Release) -> str:
     """Return which more preferred node is about to take over from the active one, or ""."""
-    if release.preferred or release.find_no_failback_reason(time.time()):
+    if release.preferred or release.find_no_failback_reason(time.time()) or find_waiting_move(view):
         return ""
     delayed_names = {node.node for node in view.nodes if node.is_delaying_failback}
     names = [name for name in list_eligible_nodes(view, release) if name not in delayed_names]

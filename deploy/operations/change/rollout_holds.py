@@ -2,6 +2,7 @@
 
 from agent.config.release import Release
 from agent.util.clocks import format_utc
+from deploy.operations.change.left_data import describe_waiting_move
 from deploy.release.service_stop import get_service_stop
 from deploy.status.explaining.hints import format_name_list
 from deploy.status.explaining.unfinished_stop import is_service_stopped
@@ -79,4 +80,6 @@ def find_update_obstacle(view: ClusterView, release: Release, now: float) -> str
             f"{active.node} must hand the service over first, and no standby can take it. To see"
             " why, run `active-passive status`."
         )
-    return hold
+    # The rollout of a new version moves the service, which lets the node update.
+    has_version = not release.application or active.application == release.application.version
+    return hold or (describe_waiting_move(view) if has_version else None)

@@ -22,6 +22,7 @@ from deploy.operations.change.apply_release import (
     wait_until_applied,
 )
 from deploy.operations.change.eligibility import is_failback_immediate, list_eligible_nodes
+from deploy.operations.change.left_data import confirm_leaving_data, find_waiting_move
 from deploy.operations.change.release_site import open_release_site
 from deploy.operations.change.signing_key import resolve_signing_key
 from deploy.operations.drill.availability_sampler import (
@@ -135,7 +136,8 @@ class Drill:
         is_most_preferred = list_eligible_nodes(view, self.release)[:1] == [name]
         if is_most_preferred and is_failback_immediate(self.release):
             view = self.wait_until(
-                lambda view: get_serving_node(view) == name, FAILOVER_TIMEOUT_SECONDS
+                lambda view: get_serving_node(view) == name or bool(find_waiting_move(view)),
+                FAILOVER_TIMEOUT_SECONDS,
             )
         if view.active != name:
             self.switch_over_to(name)
@@ -276,7 +278,9 @@ def compute_outage_limit_seconds(release: Release, view: ClusterView) -> float:
     return limit
 
 
-def run_drill(session: ClusterSession, *, crash: bool, is_disposable: bool = False) -> DrillReport:
+def run_drill(
+    session: ClusterSession, *, crash: bool, leave_data: bool = False, is_disposable: bool = False
+) -> DrillReport:
     """Run a drill and return its report, or raise `CommandError` if a drill would be unsafe."""
     state_dir = session.state_dir
     view = fetch_cluster_view(load_cluster_endpoints(state_dir))
@@ -284,6 +288,8 @@ def run_drill(session: ClusterSession, *, crash: bool, is_disposable: bool = Fal
         key = resolve_signing_key(session.signing_key, state_dir)
         release = require_latest_release(site, state_dir, key).release
     successor = choose_drill_target(view, release, crash=crash)
+    if view.active_node and not leave_data:
+        confirm_leaving_data(view.active_node)
     drill = Drill(session, release, view.active or "", crash, is_disposable)
     if crash:
         drill.validate_power_control()
