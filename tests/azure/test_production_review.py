@@ -78,7 +78,10 @@ def test_released_cluster_gets_only_the_new_agent_from_up_and_template(
     operator, tmp_path, settings
 ):
     checkout = extract_source(PREVIOUS_RELEASE, tmp_path)
-    operator.write_settings(image="Debian:debian-13:13-gen2:latest", **settings)
+    # The template of a running cluster needs these three settings.
+    operator.write_settings(
+        image="Debian:debian-13:13-gen2:latest", http_from=["Internet"], cluster_port=80, **settings
+    )
     run_released(operator, checkout, "up", "--yes")
     old_template = json.loads(run_released(operator, checkout, "template"))
     old_release = json.loads(operator.azure.web_files["bootstrap/release.json"])
