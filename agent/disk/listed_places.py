@@ -43,6 +43,7 @@ MAIL_SERVER_PATTERN = re.compile(r"(dovecot|exim4|nullmailer|opensmtpd|postfix|s
 
 # The installer makes writes to other places fail, and the agent finds those in the journal.
 CONFINEMENT_DROP_IN = "zz-writes-of-cluster.conf"  # With zz, it follows the operator's drop-ins.
+UNCONFINED_UNITS_PATH = "/usr/local/lib/active-passive/unconfined-units"  # `check` prints this.
 READ_ONLY_ERROR = "read-only file system"
 CROSS_DEVICE_ERROR = "cross-device link"  # A `rename` cannot leave its place.
 

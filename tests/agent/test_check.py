@@ -129,6 +129,13 @@ def test_check_command_lists_dependencies_that_run_only_on_active_node(node):
     assert_names(node.run("check").journal, "worker.service", "shop.service")
 
 
+def test_check_command_names_units_that_are_not_confined(node):
+    notes = Path(node.paths.root, loader.UNCONFINED_UNITS_PATH[1:])
+    notes.parent.mkdir(parents=True, exist_ok=True)
+    notes.write_text("shop.service is not confined, because it has its own root directory.\n")
+    assert_names(node.run("check").journal, "shop.service", "root directory")
+
+
 def test_check_command_fails_if_apache_would_run_only_on_active_node(node):
     drop_in = node.paths.agent_unit.parent / "apache2.service.d/bootstrap.conf"
     drop_in.parent.mkdir()

@@ -27,6 +27,7 @@ http.server.HTTPServer(("", 8080), Handler).serve_forever()
 """
 LOCAL = "/opt/wiki/100% local"
 OPEN = {"/srv/active", "/var/lib/wiki", LOCAL, "/home/cache", "/run", "/var/cache", "/var/log"}
+OPEN |= {"/var/backups", "/var/mail", "/root/.cache", "/root/.gnupg"}
 CLOSED = {"/opt/wiki/uploads", "/etc", "/home", "/root", "/var/lib"}
 SHARE = "/mnt/team share"  # A tmpfs stands in for a network share.
 ADDED = "/opt/added"
@@ -36,7 +37,15 @@ PROBE = "#!/bin/sh\n" + "".join(
 )
 REPORT = "#!/bin/sh\n/opt/probe > /run/probes/$1.new; mv /run/probes/$1.new /run/probes/$1\n"
 JOB = "[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=/opt/report %p\n"
+READER = "[Service]\nUser=clerk\nLoadCredential=key:/etc/key\nExecStart=sleep infinity\n" + "".join(
+    f"{key}=sh -c 'sleep 1; cat KEY > /tmp/%p.{key}'\n"
+    for key in ("ExecStartPost", "ExecReload", "ExecStop")
+)
 UNITS = {
+    "reader.service": READER.replace("KEY", "$$CREDENTIALS_DIRECTORY/key"),
+    "fixed.service": READER.replace("KEY", "/run/credentials/%n/key"),
+    "scratch.service": "[Service]\nType=oneshot\nRemainAfterExit=yes\nUser=clerk\n"
+    "WorkingDirectory=/mnt/temporary/scratch\nExecStart=-touch here /.cache/here\n",
     "wiki.service": "[Unit]\nWants=wanted.service\n[Service]\nExecStart=/opt/wiki/wiki.py\n",
     "worker@.service": f"{JOB}ExecStartPre=true\n",
     "job.service": JOB.replace("yes", "no"),
@@ -57,6 +66,7 @@ SHIPPED = {
 }
 SETUP = f"""#!/bin/sh -e
 mkdir -p /opt/wiki/uploads {ADDED} '{SHARE}' /mnt/own
+echo password > /etc/key
 echo 'd /run/probes' > /etc/tmpfiles.d/probes.conf
 systemd-tmpfiles --create probes.conf
 """
@@ -65,9 +75,12 @@ ports = ["8080"]
 disk_gib = 1
 setup = ["setup.sh"]
 [service]
-units = ["wiki", "worker@1", "job.timer", "echo.socket", "hardened", "strict", "mounter", "legacy"]
+units = [
+    "wiki", "worker@1", "job.timer", "echo.socket", "hardened", "strict", "mounter", "legacy",
+    "reader", "fixed", "scratch",
+]
 directories = ["/var/lib/wiki"]
-local_directories = ["{LOCAL}", "/home/cache"]
+local_directories = ["{LOCAL}", "/home/cache", "/mnt/temporary/scratch"]
 [service.files]
 """
 CONFINED = ("worker", "job", "echo", "wanted", "legacy")
@@ -103,9 +116,28 @@ def probe_all_units(lab, node):
 def assert_writable(lab, node, added):
     assert probe_all_units(lab, node) == dict.fromkeys(CONFINED, OPEN | added) | {
         "hardened": {"/srv/active", LOCAL, "/run"} | added - {SHARE},
-        "strict": {"/run", "/home/cache"},
+        "strict": {"/run", "/home/cache", "/root/.cache", "/root/.gnupg"},
         "cron": PLACES,
     }
+
+
+def assert_no_side_effects(lab, node):
+    script = """
+        rm -f /tmp/*.Exec*
+        systemctl reload reader fixed; systemctl restart reader fixed
+        cat /tmp/reader.Exec* /tmp/fixed.Exec*
+    """
+    assert run_script(lab, node, script).split() == ["password"] * 6
+    protection = run_script(lab, node, "systemctl show --value -p ProtectSystem reader")
+    assert protection.strip() == "strict"
+    assert_names(run_cli("check"), "fixed.service is not confined", "mounter.service is not")
+
+    # Azure's temporary disk is empty after a deallocation.
+    run_script(lab, node, "rm -r /mnt/temporary /.cache; systemctl restart scratch")
+    run_script(lab, node, "journalctl -u scratch; ls /mnt/temporary/scratch/here /.cache/here")
+
+    assert "/active-passive/" not in run_script(lab, node, "systemctl cat echo@.service")
+    run_script(lab, node, "timeout 20 systemctl restart echo.socket")
 
 
 @pytest.mark.long
@@ -121,6 +153,7 @@ def test_write_to_an_unlisted_place_fails_instead_of_staying_behind(tmp_path, su
         run_script(lab, "node1", "mountpoint /mnt/own")
         for command in ("check", "logs"):
             assert_names(run_cli(command), "'/opt/wiki/uploads/picture'", "`local_directories`")
+        assert_no_side_effects(lab, "node1")
 
         # Neither a share nor a directory that is shared by hand needs a `publish`.
         run_script(lab, "node1", f"mount -t tmpfs none '{SHARE}'; touch {ADDED}/old")
@@ -133,6 +166,7 @@ def test_write_to_an_unlisted_place_fails_instead_of_staying_behind(tmp_path, su
         run_script(lab, "node1", "cd /var/lib/wiki; mkdir below; mount -t tmpfs none below")
         switch_over(lab, "node2")
         assert not succeeds(lab, "node1", "grep -e /srv/active -e cluster-dir /proc/*/mountinfo")
+        assert not succeeds(lab, "node1", "grep -q 'findmnt.--pol[l]' /proc/[0-9]*/cmdline")
         assert run_script(lab, "node2", "cat /var/lib/wiki/page") == "confirmed"
         lab.wait_for("an upload", lambda: upload(f"{ADDED}/page"), SLOW_SECONDS)
 

@@ -8,9 +8,11 @@ import shlex
 
 import pytest
 
-from agent.disk.listed_places import CONFINEMENT_DROP_IN
+from agent.disk.listed_places import CONFINEMENT_DROP_IN, UNCONFINED_UNITS_PATH
+from agent.installer.confinement import PREPARATION_PATH
 from tests.agent.support.disk_nodes import boot_disk_nodes
 from tests.agent.support.installer_node import USER_IDS, InstallerNode
+from tests.support.messages import assert_names
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.getuid() != 0, reason="needs root to mount")]
 
@@ -24,6 +26,15 @@ def node(tmp_path):
         node = InstallerNode(first, tmp_path)
         node.shell("rm -r /var/lib/mysql /var/lib/redis")
         yield node
+
+
+def show_command(command):
+    """Return a command as systemctl shows it. The fake prints a unit file's lines as they are."""
+    return f"{{ path={command.split()[0]} ; argv[]={command} ; ignore_errors=no ; pid=0 }}"
+
+
+def set_home(node, user, home):
+    node.shell(f"sed -i '/^{user}:/s,::/:,::{home}:,' /etc/passwd")
 
 
 def list_confined(node):
@@ -52,13 +63,87 @@ def test_own_units_and_what_they_start_are_confined_until_everything_is_listed(n
         table, {"shop.service": shop, "nightly.timer": "[Timer]\n", "nightly.service": PLAIN}
     )
     assert list_confined(node) == {"shop.service", "worker.service", "nightly.service"}
+    assert_names(node.read(UNCONFINED_UNITS_PATH), "always.service", "every node")
     node.install(f'{table}\nlocal_directories = ["/"]')
     assert list_confined(node) == set()
+    assert_names(node.read(UNCONFINED_UNITS_PATH), "worker.service", "`local_directories`")
 
 
 def test_confined_unit_can_hand_mail_to_the_nodes_own_mail_server(node):
     node.install(SHOP, {"shop.service": PLAIN})
-    assert {"/var/spool/exim4", "/var/spool/postfix/maildrop"} < read_paths(node, "ReadWritePaths")
+    mail = {"/var/spool/exim4", "/var/spool/postfix", "/var/mail"}
+    assert mail | {"/var/backups"} < read_paths(node, "ReadWritePaths")
+
+    node.write("/run/packaged-units/exim4.service")
+    node.install('units = ["shop", "exim4"]')
+    assert mail.isdisjoint(read_paths(node, "ReadWritePaths"))
+
+
+def test_caches_of_a_home_are_created_for_its_user_without_following_links(node):
+    set_home(node, "shop", "/srv/shop")
+    node.install(SHOP, {"shop.service": "User=shop\n"})
+    node.shell("install -d -o shop /srv/shop; ln -s /etc/planted /srv/shop/.npm")
+    node.install(SHOP)
+    assert {"/srv/shop/.cache", "/srv/shop/.gnupg"} < read_paths(node, "ReadWritePaths")
+    assert "/srv/shop" not in read_paths(node, "ReadWritePaths")
+    node.shell(f"{PREPARATION_PATH}; test ! -e /etc/planted")
+    assert node.shell("stat -c '%U %a' /srv/shop/.gnupg").strip() == "shop 700"
+
+
+def test_user_whose_home_belongs_to_root_gets_caches_too(node):
+    set_home(node, "shop", "/var/www")
+    node.shell("mkdir -p /var/www")
+    node.install(SHOP, {"shop.service": "User=shop\n"})
+    node.shell(PREPARATION_PATH)
+    as_shop = "setpriv --reuid=shop --regid=shop --clear-groups"
+    node.shell(f"{as_shop} touch /var/www/.npm/a /var/www/.gnupg/a")
+
+
+@pytest.mark.parametrize("home", ["/srv/nonexistent", "/etc", "/srv/data"])
+def test_nothing_is_created_in_a_missing_or_foreign_or_listed_home(node, home):
+    set_home(node, "shop", home)
+    node.install(f'{SHOP}\nlocal_directories = ["/srv/data"]', {"shop.service": "User=shop\n"})
+    node.shell(f"{PREPARATION_PATH}; test ! -e {home}/.cache; test ! -e /srv/nonexistent")
+
+
+def test_socket_prepares_the_places_once_for_all_of_its_connections(node):
+    node.write("/etc/systemd/system/echo@any-connection.service")
+    node.install('units = ["echo.socket"]', {"echo.socket": "Accept=yes\nTriggers=\n"})
+    drop_in = f"/etc/systemd/system/{{}}.d/{CONFINEMENT_DROP_IN}"
+    assert "Exec" not in node.read(drop_in.format("echo@.service"))
+    assert PREPARATION_PATH in node.read(drop_in.format("echo.socket"))
+
+
+def test_vanished_local_directory_comes_back_and_an_existing_one_is_left_alone(node):
+    set_home(node, "root", "/nonexistent")
+    node.shell("install -d -o redis -m 2770 '/srv/temporary/100% a' /srv/kept")
+    table = f'{SHOP}\nlocal_directories = ["/srv/temporary/100% a", "/srv/kept"]'
+    node.install(table, {"shop.service": PLAIN})
+    node.shell(f"rm -r /srv/temporary; chown shop /srv/kept; {PREPARATION_PATH}")
+    rights = node.shell("stat -c '%U %a' /srv/temporary/* /srv/kept").splitlines()
+    assert rights == ["redis 2770", "shop 2770"]
+
+
+@pytest.mark.parametrize(
+    ("stop", "script", "is_confined"),
+    [
+        ("/bin/kill -TERM $MAINPID", "cat /run/credentials/shop.service/key", True),
+        ("/srv/shop.sh", 'cat "$CREDENTIALS_DIRECTORY/key"', True),
+        ("/srv/shop.sh", "cat /run/credentials/other.service/key", True),
+        ("/srv/shop.sh", "ExecStop=cat /run/credentials/%n/key", True),
+        ("/srv/shop.sh", "cat /run/credentials/shop.service/key", False),
+        ("/bin/sh -c kill $MAINPID; /srv/shop.sh", "cat /run/credentials/$UNIT/key", False),
+        ("/bin/cat %d/key", "true", False),
+    ],
+)
+def test_unit_is_exempt_only_if_it_may_need_the_usual_path_of_a_credential(
+    node, stop, script, is_confined
+):
+    unit = f"LoadCredential=key:/etc/key\nExecStop={show_command(stop)}\n"
+    table = f'{SHOP}\nfiles = {{ "/srv/shop.sh" = "a" }}'
+    node.install(table, {"shop.service": unit, "a": f"{script}\n"})
+    assert bool(list_confined(node)) == is_confined
+    assert node.get_path(UNCONFINED_UNITS_PATH).exists() != is_confined
 
 
 @pytest.mark.parametrize(
@@ -81,9 +166,7 @@ def test_confined_unit_can_hand_mail_to_the_nodes_own_mail_server(node):
 def test_unit_that_mounts_for_the_node_is_not_confined(node, command, is_confined):
     node.write("/srv/mounts.sh", "mountpoint /mnt/a || mount /mnt/a\n")
     node.write("/srv/talks.sh", "# mount /mnt/a\necho cannot mount it\nmount | grep a\n")
-    # The fake systemctl prints the lines of a unit file as they are.
-    shown = f"{{ path=a ; argv[]={command} ; ignore_errors=no ; pid=0 ; code=(null) ; status=0/0 }}"
-    node.install(SHOP, {"shop.service": f"ExecStart={shown}\n"})
+    node.install(SHOP, {"shop.service": f"ExecStart={show_command(command)}\n"})
     assert bool(list_confined(node)) == is_confined
 
 

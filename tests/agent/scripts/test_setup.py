@@ -192,8 +192,12 @@ def test_version_without_a_service_table_ends_the_confinement_of_an_earlier_one(
     drop_in = node.root / "etc/systemd/system/web.service.d" / loader.CONFINEMENT_DROP_IN
     drop_in.parent.mkdir(parents=True)
     drop_in.touch()
+    notes = node.root / loader.UNCONFINED_UNITS_PATH[1:]
+    notes.parent.mkdir(parents=True, exist_ok=True)
+    notes.touch()
     node.install_version({"setup.sh": ONCE})
     assert not drop_in.exists()
+    assert not notes.exists()
 
 
 def test_failed_application_install_is_retried_with_growing_delay(node):
