@@ -11,7 +11,7 @@ from typing import Annotated, Any, NamedTuple
 
 from agent.disk.failed_writes import FailedWrite, select_distinct_writes
 from agent.features.changed_installation import read_installation_time
-from agent.reporting.closed_directories import describe_closed_directories
+from agent.reporting.closed_directories import describe_closed_directories, list_confined_units
 from agent.reporting.failed_write_advice import describe_failed_write, read_failed_writes
 from agent.reporting.node_status import ConfinementStatus
 from agent.rules.effects import CycleResult
@@ -113,13 +113,18 @@ class ConfinedWritesFeature(Feature):
         if report.installed_at != installed_at:
             report = WritesReport(installed_at or 0.0)
         self.report = report
-        if installed_at and not self.reviewer.is_pending:
-            phase = read_service_phase(self.paths)
-            has_work = phase != "idle" or report.notes is None
-            if phase != report.phase or (has_work and read_raw_clock() >= report.next_at):
-                self.reviewer.submit(lambda _: self._review(report, phase))
-        if report.notes or report.writes:
-            return {"confinement": ConfinementStatus(report.version_hash, report.notes or ())}
+        if not installed_at:
+            return {}
+        phase = read_service_phase(self.paths)
+        is_outdated = phase != report.phase
+        has_work = phase != "idle" or report.notes is None
+        is_due = is_outdated or (has_work and read_raw_clock() >= report.next_at)
+        if is_due and not self.reviewer.is_pending:
+            self.reviewer.submit(lambda _: self._review(report, phase))
+        is_pending = is_outdated and bool(list_confined_units(Path(self.paths.root)))
+        if report.notes or report.writes or is_pending:
+            notes = report.notes or ()
+            return {"confinement": ConfinementStatus(report.version_hash, notes, is_pending)}
         return {}
 
     def list_warnings(self, _: CycleResult) -> Iterable[NodeWarning]:

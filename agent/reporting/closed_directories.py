@@ -19,7 +19,7 @@ from agent.disk.path_rules import PLACEHOLDER_SUFFIXES
 from agent.installer.accounts import read_account_rows
 from agent.installer.renumber import USER
 
-CLOSED_SEARCH_SECONDS = 10
+CLOSED_SEARCH_SECONDS = 30
 MAX_CLOSED_DIRECTORIES = 5
 PARENTS_OF_ALL_PROGRAMS = ("/home", "/media", "/mnt", "/opt", "/var/opt")
 

@@ -63,8 +63,10 @@ class ConfinementStatus(NamedTuple):
     """The version that a node's `write_failed` warnings are about, and its closed directories."""
 
     # This is empty for the version that the node was created with.
-    version_hash: Annotated[str, "version_hash"]
+    version_hash: Annotated[str, "version_hash"] = ""
     notes: Annotated[tuple[str, ...], "notes"] = ()
+    # The node has not finished looking since the service was installed, started or stopped.
+    is_pending: Annotated[bool, "pending"] = False
 
 
 class ReleaseStatus(NamedTuple):

@@ -9,9 +9,12 @@ import pytest
 
 from agent.features import confined_writes
 from agent.reporting import closed_directories
+from agent.reporting.node_status import NodeStatus, decode_node_status, encode_node_status
 from agent.util.background import BackgroundTasks
 from agent.util.paths import Paths
 from deploy.operations.change.rollout_progress import ProgressLog
+from deploy.operations.lab.rollout import is_write_review_pending
+from deploy.status.reading.fetch import parse_json_object
 from deploy.status.reading.node_view import NodeView
 from tests.support.builds import write_tree
 from tests.support.messages import assert_names
@@ -53,19 +56,20 @@ class Node:
         entries = [json.dumps({"_SYSTEMD_UNIT": unit, "MESSAGE": text}) for text in messages]
         (self.root / "journal").write_text("\n".join(entries))
 
-    def run(self, seconds=61):
+    def run(self, seconds=61, passes=2):
         """Run the agent after some time, and return the node's status."""
         self.now += seconds
         settings = SimpleNamespace(timing=SimpleNamespace(optional_wait_seconds=20))
         background = BackgroundTasks()
-        for _ in range(2):
+        for _ in range(passes):
             facts = SimpleNamespace(paths=self.paths, settings=settings)
             feature = confined_writes.ConfinedWritesFeature(facts, background, 0)
             fields = feature.after_cycle(None)
             warnings = tuple(feature.list_warnings(None))
             feature.finish_run()
         background.shutdown()
-        return NodeView(warnings=warnings, **fields)
+        page = json.dumps(encode_node_status(NodeStatus(warnings=warnings, **fields)))
+        return NodeView(**vars(decode_node_status(parse_json_object(page.encode()))))
 
     def count_queries(self):
         return len((self.root / "queries").read_text().splitlines())
@@ -170,3 +174,11 @@ def test_version_that_the_node_was_created_with_is_reported_too(node):
     status = node.run()
     assert print_rollout(status)
     assert not print_rollout(replace(status, application=VERSION), "20270102-ffffffff")
+
+
+def test_lab_up_waits_until_the_active_node_has_looked(node):
+    node.paths.probe.touch()
+    for is_pending in (True, False):
+        status = replace(node.run(passes=1), node="node1")
+        view = SimpleNamespace(nodes=[status], active="node1")
+        assert is_write_review_pending(view) == is_pending

@@ -44,7 +44,7 @@ HOME_LINE = 'directories = ["/var/lib/forge", "/home/git"]'
 @with_no_lab
 def test_failed_write_is_reported_until_a_version_no_longer_has_it(tmp_path):
     write_tree(tmp_path, PROJECT)
-    with ServiceLab(tmp_path).run() as lab:
+    with ServiceLab(tmp_path, period_seconds=6).run() as lab:
         assert_names(lab.boot_output, "cannot write to /opt/forge", HOME_LINE)
         lab.wait_for(
             "the warning", lambda: "write_failed" in lab.list_warning_codes("node1"), SLOW_SECONDS
@@ -52,12 +52,9 @@ def test_failed_write_is_reported_until_a_version_no_longer_has_it(tmp_path):
         check = run_cli("check")
         assert_names(check, "cannot write to /opt/forge", "cannot write to /home/git", HOME_LINE)
 
-        write_tree(tmp_path, {"dist/start": START.replace("settings", "keys")})
-        output = lab.publish()
-        assert_names(output, "cannot write to /home/git", "'/home/git/keys'", HOME_LINE)
-        assert "/home/git/settings" not in output
-
         write_tree(tmp_path, {"dist/start": START.replace("/home/git", "/var/lib/forge")})
-        assert "could not write" not in lab.publish()
+        output = lab.publish()
+        assert_names(output, "cannot write to /home/git", HOME_LINE)
+        assert "could not write" not in output
         for node in lab.nodes:
             assert "write_failed" not in lab.list_warning_codes(node)

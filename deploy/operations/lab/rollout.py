@@ -74,6 +74,15 @@ def is_port_scan_pending(view: ClusterView) -> bool:
     )
 
 
+def is_write_review_pending(view: ClusterView) -> bool:
+    """Return whether the active node may yet report a place to which a unit cannot write."""
+    return any(
+        node.confinement and node.confinement.is_pending
+        for node in view.nodes
+        if node.node == view.active
+    )
+
+
 def is_service_starting(view: ClusterView) -> bool:
     """Return whether a node is starting the service, and no node has failed at that before.
 
@@ -152,7 +161,7 @@ def follow_rollout(
         failing_standbys.observe(view, version)
         awaited_view = view.omit_nodes(failing_standbys.names)
         is_complete = is_rollout_complete(awaited_view, version) and not is_port_scan_pending(view)
-        if is_complete and failing_standbys.is_settled:
+        if is_complete and failing_standbys.is_settled and not is_write_review_pending(view):
             break
         grace_seconds = choose_grace_seconds(awaited_view, version)
         if grace_seconds is None:
