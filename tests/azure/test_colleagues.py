@@ -9,9 +9,11 @@ import pytest
 from tests.azure.support.fake_azure.azure import SUBSCRIPTION
 from tests.azure.support.fake_azure.operator import NAME
 from tests.azure.support.helpers import list_mutations, run_up
-from tests.azure.support.previous_release import run_previous_up
+from tests.azure.support.released_commands import released
 from tests.support.messages import assert_names
 from tests.support.ssh_keys import make_ssh_key
+
+__all__ = ["released"]  # Makes the fixture available here.
 
 OTHER_SUBSCRIPTION = "99999999-2222-3333-4444-555555555555"
 OFFICE, HOME, HOTEL = "198.51.100.7", "198.51.100.8", "198.51.100.9"
@@ -91,14 +93,17 @@ def test_listed_addresses_follow_the_file(operator):
 
 
 @pytest.mark.parametrize("has_colleague", [False, True])
-def test_address_from_previous_release_stays_if_it_may_be_a_colleagues(
-    operator, tmp_path, has_colleague
+def test_address_from_older_release_stays_if_it_may_be_a_colleagues(
+    operator, released, tmp_path, has_colleague
 ):
+    """Up to 0.17.1, the firewall did not say whose address it admits."""
     operator.write_settings(
         image="Debian:debian-13:13-gen2:latest", http_from=["Internet"], cluster_port=80
     )
     operator.azure.own_address = OFFICE.encode()
-    run_previous_up(operator, tmp_path)
+    released.create_cluster("0.17.1")
+    released.publish_upgrades("0.17.1")
+    operator.azure.log.records.clear()
     operator.run("up", "--yes").expect_success()
     assert [
         item.path for item in list_mutations(operator.azure) if "/subscriptions/" in item.path

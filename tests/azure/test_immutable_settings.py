@@ -10,7 +10,6 @@ from tests.azure.support.scenarios import PRIVATE_SETTINGS
 from tests.azure.support.templates import deploy_template, generate_template
 from tests.support.messages import assert_names
 from tests.support.printed_lines import paste_printed_lines
-from tests.support.released import RELEASES
 
 __all__ = ["released"]  # Makes the fixture available here.
 
@@ -20,10 +19,9 @@ def old_cluster(operator, released, request):
     """Return an operator whose cluster an earlier release created in its default region."""
     operator.write_settings(**PRIVATE_SETTINGS)
     released.create_cluster(request.param)
-    released.run(RELEASES["0.17.1"], "publish")
+    released.publish_upgrades(request.param)
     refusal = operator.run("plan").expect_error()
     assert "region" in paste_printed_lines(refusal, operator.folder / "cluster.toml")
-    released.publish_upgrades("0.17.1")
     operator.azure.log.records.clear()
     return operator
 
