@@ -67,10 +67,10 @@ def find_schedule_mistake(schedule: str, location: str) -> str | None:
             f"cron cannot read the time {schedule!a} in {location}; separate its five fields with"
             " ordinary spaces"
         )
-    for field, text in zip(FIELDS, texts, strict=True):
-        if not field.accepts(text):
+    for syntax, text in zip(FIELDS, texts, strict=True):
+        if not syntax.accepts(text):
             return (
-                f"cron does not understand the {field.label} {text!a} in {location}; write"
-                f" {field.describe_syntax()}"
+                f"cron does not understand the {syntax.label} {text!a} in {location}; write"
+                f" {syntax.describe_syntax()}"
             )
     return None
