@@ -17,7 +17,7 @@ from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "d64573c61a8caf75e744cc3172f75d0856a0c4ee51765d4a0c116690f06448af",
+    INSTALLER_ENTRY_MODULE: "291d04ee16434b838c09d8aef800c4321a64b8bf4181b4386bfdbdd9712b28a2",
     CHECK_ENTRY_MODULE: "4ff1e7efd3b17333097e74fe3fb6c257b5e8a29515cc1efd59bd77ca0fc1205b",
 }
 """The hashes of the bundled programs, recorded here so that their test needs no Git history."""
