@@ -227,6 +227,14 @@ class RolloutMonitor:
         """Return how long ago clients were last seen to be served, or 0 if they never were."""
         return 0 if self.last_served_at is None else time.monotonic() - self.last_served_at
 
+    def is_outage_too_long(self, view: ClusterView, release: Release) -> bool:
+        """Return whether clients have waited for longer than a stop and a move can explain."""
+        stop_seconds = release.settings.by_name.get("stop_seconds") or DEFAULT_PLANNED_STOP_SECONDS
+        limit_seconds = float(stop_seconds) + MAX_OUTAGE_SECONDS
+        if self.failback_due_at:
+            limit_seconds += view.max_move_seconds
+        return self.measure_outage_seconds() > limit_seconds
+
     def has_failed(self, view: ClusterView, release: Release) -> bool:
         """Return whether the rollout can no longer end in a success, so that waiting is useless."""
         if is_version_replaced(view, release):
@@ -235,12 +243,8 @@ class RolloutMonitor:
         if self.is_lab and is_lab_full():
             self.has_seen_full_lab = True
             return True  # The nodes may be unable even to report a failure.
-        if self.is_on_all_nodes:
-            limit_seconds = compute_outage_limit_seconds(release)
-            if self.failback_due_at:
-                limit_seconds += view.max_move_seconds
-            if self.measure_outage_seconds() > limit_seconds:
-                return True
+        if self.is_on_all_nodes and self.is_outage_too_long(view, release):
+            return True
         lagging_nodes = find_lagging_nodes(view, release.generation)
         for node in view.nodes:
             if has_refused_release(node, release):
@@ -258,12 +262,6 @@ class RolloutMonitor:
         is_refused = not lagging_nodes and is_version_refused(view, get_version(release))
         has_ended = self.has_ended_without_standbys(view, release)
         return is_refused or (has_ended and not self.accepts_failing_standbys(view, release))
-
-
-def compute_outage_limit_seconds(release: Release) -> float:
-    """Return after how long an outage means that a rollout has failed."""
-    stop_seconds = release.settings.by_name.get("stop_seconds") or DEFAULT_PLANNED_STOP_SECONDS
-    return float(stop_seconds) + MAX_OUTAGE_SECONDS
 
 
 def get_version(release: Release) -> str | None:
