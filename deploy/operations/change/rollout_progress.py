@@ -229,8 +229,7 @@ class RolloutMonitor:
 
     def is_outage_too_long(self, view: ClusterView, release: Release) -> bool:
         """Return whether clients have waited for longer than a stop and a move can explain."""
-        stop_seconds = release.settings.by_name.get("stop_seconds") or DEFAULT_PLANNED_STOP_SECONDS
-        limit_seconds = float(stop_seconds) + MAX_OUTAGE_SECONDS
+        limit_seconds = compute_outage_limit_seconds(release)
         if self.failback_due_at:
             limit_seconds += view.max_move_seconds
         return self.measure_outage_seconds() > limit_seconds
@@ -262,6 +261,12 @@ class RolloutMonitor:
         is_refused = not lagging_nodes and is_version_refused(view, get_version(release))
         has_ended = self.has_ended_without_standbys(view, release)
         return is_refused or (has_ended and not self.accepts_failing_standbys(view, release))
+
+
+def compute_outage_limit_seconds(release: Release) -> float:
+    """Return after how long an outage means that a rollout has failed."""
+    stop_seconds = release.settings.by_name.get("stop_seconds") or DEFAULT_PLANNED_STOP_SECONDS
+    return float(stop_seconds) + MAX_OUTAGE_SECONDS
 
 
 def get_version(release: Release) -> str | None:
