@@ -98,7 +98,7 @@ def test_files_of_any_size_and_name_arrive_unchanged(node):
 
 def test_modes_and_empty_directories_are_not_taken_from_the_source(node):
     write_tree(node.directory / "dist", {"run": "#!/bin/sh\n", "worker": "exec php\n", "tmp": None})
-    (node.directory / "dist/worker").chmod(0o700)
+    (node.directory / "dist/worker").chmod(0o750)
     node.install({})
     modes = {path.name: path.stat().st_mode & 0o777 for path in node.app.iterdir()}
     assert modes == {"run": 0o755, "worker": 0o644}
