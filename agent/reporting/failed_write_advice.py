@@ -75,15 +75,20 @@ def limit_to_publishable_path(root: Path, path: str) -> str:
     """
     if not PUBLISHABLE_PATH_PATTERN.fullmatch(path):
         return ""
-    if not path.startswith("/"):
-        return path
+    if not path.startswith("/"):  # The program's working directory is not known.
+        first_part = os.path.normpath(path).partition("/")[0]
+        return "" if " " in first_part else first_part
     disk = LocalDisk(root, ())
     shown = PurePosixPath("/")
     for part in PurePosixPath(os.path.normpath(path)).parts[1:]:
-        shown /= part
-        # A network share may hang.
-        if not disk.is_excluded(str(shown)) and not disk.read_status(str(shown)):
-            break
+        child = shown / part
+        # A network share may hang, so nothing is read inside an excluded directory.
+        is_known = str(child) in disk.excluded or (
+            not disk.is_excluded(str(child)) and disk.read_status(str(child))
+        )
+        if not is_known:
+            return str(shown if " " in part else child)
+        shown = child
     return str(shown)
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from agent.features import confined_writes
 from agent.reporting import closed_directories
+from agent.reporting.failed_write_advice import limit_to_publishable_path
 from agent.reporting.node_status import NodeStatus, decode_node_status, encode_node_status
 from agent.util.background import BackgroundTasks
 from agent.util.paths import Paths
@@ -182,3 +183,16 @@ def test_lab_up_waits_until_the_active_node_has_looked(node):
         status = replace(node.run(passes=1), node="node1")
         view = SimpleNamespace(nodes=[status], active="node1")
         assert is_write_review_pending(view) == is_pending
+
+
+@pytest.mark.parametrize(
+    ("logged", "published"),
+    [
+        ("sessions/sess_8f3a9c0d.json", "sessions"),
+        ("Cluster hacked, call 555 0100", ""),
+        ("/usr/lib/app/reset-9f8e7d/alice@example.com", "/usr/lib/app"),
+    ],
+)
+def test_rest_of_a_logged_path_is_not_published(tmp_path, logged, published):
+    (tmp_path / "usr").mkdir()
+    assert limit_to_publishable_path(tmp_path, logged) == published
