@@ -47,6 +47,12 @@ class ShippedFile(NamedTuple):
         return bool(LIBRARY_PATTERN.search(self.destination, len(self.entry_parent)))
 
     @property
+    def is_in_tests(self) -> bool:
+        """Whether the file is below a directory of tests, both here and on the nodes."""
+        names = (self.copied_name, self.destination.removeprefix(self.entry_parent))
+        return all(map(TESTS_PATTERN.search, names))
+
+    @property
     def is_owner_only(self) -> bool:
         """Whether only its owner may read the file here. On Windows, no file has such a mode."""
         return not self.mode & (stat.S_IRGRP | stat.S_IROTH)
@@ -103,7 +109,7 @@ def find_mistake(file: ShippedFile, content: bytes) -> Mistake | None:
         return Mistake.VIRTUAL_ENVIRONMENT
     has_key = PRIVATE_KEY_PATTERN.search(content, 0, PART_BYTES)
     # Libraries and test suites come with their authors' own settings, and with sample keys.
-    is_exempt = file.is_in_library or TESTS_PATTERN.search(file.copied_name)
+    is_exempt = file.is_in_library or file.is_in_tests
     is_meant = file.has_own_entry and file.mode & stat.S_IROTH
     is_accepted = is_meant and file.copied_name
     if is_exempt or is_accepted:

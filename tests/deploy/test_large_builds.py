@@ -346,6 +346,7 @@ def test_samples_of_a_test_suite_cause_one_warning(run_cli):
     [
         ("dist/.env", {"/srv/test": "dist"}),
         ("dist/latest/.env", None),
+        ("envs/test/.env", {"/etc/app": "envs/test"}),
         ("tests/dist/.env", {"/opt/app": "tests/dist"}),
     ],
 )
