@@ -60,7 +60,9 @@ def list_sharing_commands(
     names = sorted(paths_by_node, key=lambda name: name != active)
     for name in names:
         if name != active:
-            yield f"active-passive switchover --to {name}"
+            # The node that has just shared its data may still report it, or have local data too.
+            option = "" if name == names[0] else " --leave-data"
+            yield f"active-passive switchover --to {name}{option}"
         yield from list_steps_to_share(paths_by_node[name], shared, name)
     if names != [active]:
         yield "active-passive switchover off"
