@@ -7,7 +7,7 @@ from pathlib import Path, PurePosixPath
 from typing import Annotated, NamedTuple
 
 from agent.data.local_disk import LocalDisk
-from agent.data.profile import GENERIC_USER_IDS, read_installed_description
+from agent.data.profile import GENERIC_USER_IDS, read_installed_description, read_installed_files
 from agent.data.root_files import OPERATOR_TREES
 from agent.data.search import (
     MAX_UNLISTED_PLACES,
@@ -64,13 +64,14 @@ def find_sample(root: Path, remembered: RememberedPlace) -> str | None:
         return status.st_mtime > remembered.since and status.st_uid not in ignored_owners
 
     def visit(name: str, entry: os.DirEntry[str]) -> bool:
-        if not samples and is_data(entry.stat(follow_symlinks=False)):
+        if name not in installed_files and is_data(entry.stat(follow_symlinks=False)):
             samples.append(name)
             disk.end_walk()
         return True
 
     if remembered.sample and is_data(disk.read_status(remembered.sample)):
         return remembered.sample
+    installed_files = read_installed_files(root)
     disk.walk(visit, remembered.place.path)
     if samples:
         return samples[0] if samples[0].isprintable() else ""
@@ -81,7 +82,7 @@ def needs_no_entry(root: Path, place: UnlistedPlace) -> bool:
     """Return whether a remembered place is none that a search would report today."""
     if place.evidence == GUESSED and f"{place.path}/".startswith(OPERATOR_TREES):
         return True
-    if place.evidence in ("open", "volume"):  # These count in /var/log and /var/lib/containers too.
+    if place.evidence in ("open", "volume"):  # These count in /var/log and /var/mail too.
         return False
     units = (read_optional_text(root / "etc/bootstrap/service") or "").split()
     units += read_installed_description(root).get("units", ())
@@ -123,7 +124,7 @@ def update_places(
     """Return the places that a search has found, and the earlier ones that still have data."""
     places = {each.place.path: each for each in confirm_places(root, record, found.paths)}
     for place in found.places:
-        since = read_start_of_use(root) if place.evidence in ("written", GUESSED) else 0.0
+        since = read_start_of_use(root) if place.evidence in EVIDENCE_OF_FILES else 0.0
         earlier = places.get(place.path, RememberedPlace(place, since))
         if place.is_certain or not earlier.place.is_certain:
             places[place.path] = RememberedPlace(place, min(since, earlier.since), earlier.sample)

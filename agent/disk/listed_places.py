@@ -39,7 +39,9 @@ MAIL_PLACES = (
     "/var/spool/smtpd",
 )
 """A mail server that runs on every node also delivers what is left here after a move."""
-MAIL_SERVER_PATTERN = re.compile(r"(dovecot|exim4|nullmailer|opensmtpd|postfix|sendmail)[.@]")
+MAIL_SERVER_PATTERN = re.compile(
+    r"(courier[\w-]*|cyrus-imapd|dovecot|exim4|nullmailer|opensmtpd|postfix|sendmail)[.@]"
+)
 
 # The installer makes writes to other places fail, and the agent finds those in the journal.
 CONFINEMENT_DROP_IN = "zz-writes-of-cluster.conf"  # With zz, it follows the operator's drop-ins.

@@ -17,7 +17,7 @@ from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "291d04ee16434b838c09d8aef800c4321a64b8bf4181b4386bfdbdd9712b28a2",
+    INSTALLER_ENTRY_MODULE: "803aed93c353dd9ec493cd48dfd30cbc3ff3369a4c5fff0f8aa08ae6a1a1f351",
     CHECK_ENTRY_MODULE: "4ff1e7efd3b17333097e74fe3fb6c257b5e8a29515cc1efd59bd77ca0fc1205b",
 }
 """The hashes of the bundled programs, recorded here so that their test needs no Git history."""
