@@ -21,7 +21,8 @@ from agent.data.record import (
     select_unlisted,
     update_places,
 )
-from agent.data.search import DataSearch, list_node_directories, read_start_of_use
+from agent.data.scope import SearchScope, list_node_directories, read_start_of_use
+from agent.data.search import search_used_node
 from agent.data.unlisted import UnlistedData, format_lines_to_paste
 from agent.disk.directories_conf import list_shared_directories
 from agent.rules.effects import CycleResult
@@ -100,12 +101,12 @@ def search_node(paths: Paths) -> tuple[UnlistedData, bool]:
     root = Path(paths.root)
     profile = read_cached_profile(root, identify_installation(paths))
     query = functools.partial(query_open_files, paths)
-    search = DataSearch(root, profile, read_node_lists(root), DATA_SEARCH_SECONDS, query)
+    scope = SearchScope(root, profile, read_node_lists(root), DATA_SEARCH_SECONDS)
     # The search after a turn must cover the whole disk once more.
     key = (root, may_service_run(paths))
-    found = search.run(has_served=True, resume_at=UNSEARCHED_DIRECTORIES.pop(key, ()))
-    UNSEARCHED_DIRECTORIES[key] = list(search.disk.unvisited)
-    return found, bool(search.disk.unvisited)
+    found = search_used_node(scope, query, UNSEARCHED_DIRECTORIES.pop(key, ()))
+    UNSEARCHED_DIRECTORIES[key] = list(scope.disk.unvisited)
+    return found, bool(scope.disk.unvisited)
 
 
 def describe_unlisted_data(data: UnlistedData) -> NodeWarning:

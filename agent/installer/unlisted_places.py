@@ -18,7 +18,8 @@ from agent.data.profile import (
     identify_creator,
     read_service_profile,
 )
-from agent.data.search import DataSearch, describe_lists
+from agent.data.scope import SearchScope, describe_lists
+from agent.data.search import search_installation
 from agent.data.unlisted import UnlistedData, explain_unlisted_data
 from agent.disk.directories_conf import read_directories_conf
 from agent.installer.description import NodeService
@@ -88,8 +89,8 @@ def find_known_unlisted_places(root: Path, service: NodeService) -> UnlistedData
     """Return the unlisted places that the version has on every node, before it has ever run."""
     created = record_created_places(root, keeps_snapshot=True)
     lists = describe_lists(root, service.directories, service.local_directories)
-    search = DataSearch(root, read_service_profile(root), lists, INSTALLER_SEARCH_SECONDS)
-    data = search.run(has_served=False)
+    scope = SearchScope(root, read_service_profile(root), lists, INSTALLER_SEARCH_SECONDS)
+    data = search_installation(scope)
     places = tuple(
         place
         for place in data.places

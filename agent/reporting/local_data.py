@@ -11,7 +11,8 @@ from agent.data.record import (
     select_unlisted,
     update_places,
 )
-from agent.data.search import DataSearch
+from agent.data.scope import SearchScope
+from agent.data.search import search_used_node
 from agent.data.unlisted import explain_unlisted_data
 from agent.util.json_codec import read_json
 from agent.util.paths import Paths
@@ -31,7 +32,7 @@ def advise_on_local_data(paths: Paths, seconds: float = DATA_SEARCH_SECONDS) -> 
             profile = read_service_profile(root)
         except OSError:
             return ["The search for unlisted data has failed, because systemd did not answer."]
-        found = DataSearch(root, profile, found, seconds).run(has_served=True)
+        found = search_used_node(SearchScope(root, profile, found, seconds))
     record = read_json(paths.data_record, DataRecord) or DataRecord()
     data = select_unlisted(root, update_places(root, record, found), found)
     lines = list(explain_unlisted_data(data)) if data.places else []
