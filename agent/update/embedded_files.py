@@ -1,16 +1,19 @@
 """Provides the text of the scripts, templates and systemd units that the agent installs.
 
-The keys are file names, with the prefix `systemd/` for units. In the bundled `loader.py`, this
-module is replaced by one that contains the texts as literals.
+The keys are file names, with the prefix `systemd/` for units. On a node, the texts come from the
+packed program, and elsewhere from the checkout.
 """
 
 from pathlib import Path
 
-SOURCE_ROOT = Path(__file__).resolve().parents[2]
+NODE_PROGRAMS = {
+    "disk.py": "agent/disk/disk.py",
+    "setup.py": "agent/setup/setup.py",
+}
+"""The entry module of each program that the agent packs and installs in /etc/bootstrap."""
 
 # The files are listed by name, so that no stray file in a checkout becomes part of the agent.
 AGENT_FILES = (
-    "agent/disk/disk.py",
     "agent/scripts/download.py",
     "agent/scripts/dpkg_hook.sh",
     "agent/scripts/envvars.sh",
@@ -24,7 +27,6 @@ AGENT_FILES = (
     "agent/scripts/rollback.sh",
     "agent/scripts/stop.sh",
     "agent/scripts/undo.sh",
-    "agent/setup/setup.py",
     "agent/templates/apache.conf",
     "agent/templates/apt.conf",
     "agent/templates/dpkg.conf",
@@ -69,7 +71,28 @@ SYSTEMD_FILES = (
     "systemd/undo.timer",
     "systemd/wanted@.target",
 )
-EMBEDDED_FILES = {
-    Path(name).name: (SOURCE_ROOT / name).read_text(encoding="utf-8") for name in AGENT_FILES
-}
-EMBEDDED_FILES |= {name: (SOURCE_ROOT / name).read_text(encoding="utf-8") for name in SYSTEMD_FILES}
+PACKED_SOURCES: dict[str, str] = getattr(globals().get("__loader__"), "files", {})
+"""The files of the packed program that contains this module. In a checkout, there are none."""
+
+
+def get_source_path(path: str, checkout: Path | None) -> Path:
+    """Return where a file is in a checkout, by default in the one that contains this module."""
+    return (checkout or Path(__file__).parents[2]) / path
+
+
+def has_source(path: str, checkout: Path | None = None) -> bool:
+    """Return whether the project has a file, such as "agent/loader.py"."""
+    return path in PACKED_SOURCES if PACKED_SOURCES else get_source_path(path, checkout).is_file()
+
+
+def read_source(path: str, checkout: Path | None = None) -> str:
+    """Return the text of one of the project's files."""
+    if PACKED_SOURCES:
+        return PACKED_SOURCES[path]
+    return get_source_path(path, checkout).read_text(encoding="utf-8")
+
+
+EMBEDDED_FILES = {Path(path).name: read_source(path) for path in AGENT_FILES}
+EMBEDDED_FILES |= {path: read_source(path) for path in SYSTEMD_FILES}
+# Until loader.py is packed, the bundler replaces these texts.
+EMBEDDED_FILES |= {name: read_source(path) for name, path in NODE_PROGRAMS.items()}
