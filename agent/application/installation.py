@@ -3,6 +3,7 @@
 setup.service runs `setup.py`, which exchanges these files with the agent:
 
 - `setup.sha256` lists the files of the version to install, and `setup.version` has their hash.
+- `setup.proven` lists the files of the last proven version, so that no new check refuses that one.
 - `setup.before` lists the files of earlier versions, which the script removes.
 - `setup.tries` exists while the script is at work.
 - `setup.done` or `setup.failed` holds the result.
@@ -20,7 +21,7 @@ from agent.data.unlisted import UnlistedData
 from agent.protocol.rollout_reason import RolloutReason
 from agent.service.records import known_units, linked_units
 from agent.service.systemd import ACTIVE_TARGET
-from agent.util.files import read_optional_text, write_atomic
+from agent.util.files import read_optional_text, try_write_atomic, write_atomic
 from agent.util.json_codec import read_json
 from agent.util.paths import Paths
 from agent.util.reason import Reason
@@ -122,6 +123,15 @@ def record_manual_installation(paths: Paths, checksums: str) -> None:
     """Mark the listed application files as installed, so that setup.py does not run for them."""
     (paths.config_dir / "setup.done").touch()
     write_atomic(paths.setup_checksums, checksums, sync=True)
+
+
+def record_proven_version(paths: Paths, state: ApplicationState) -> None:
+    """Tell setup.py the files of the last proven version. An empty list says that none is known."""
+    recorded = read_optional_text(paths.proven_checksums)
+    is_proven = state.rollout_step.last_proven_version == state.version
+    checksums = state.checksums if is_proven else recorded or ""
+    if checksums != recorded:
+        try_write_atomic(paths.proven_checksums, checksums)
 
 
 def clear_setup_failure(paths: Paths) -> None:

@@ -6,6 +6,7 @@ formats and the order in which they are written must not change.
 
 import contextlib
 import json
+import time
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from agent.util.files import write_atomic
 from agent.util.paths import Paths
 
 VERSION_HASH_CHARS = 8  # The name of a version ends with its hash, as in "1.2 38a37baa".
+AGENT_ANSWER_SECONDS = 60
 
 
 class SetupError(Exception):
@@ -89,6 +91,21 @@ def read_checksums(path: Path) -> dict[str, str]:
 def read_version(paths: SetupPaths) -> str:
     """Return the hash of the version to install, or "" if the files came in the custom data."""
     return "".join(read_lines(paths.version))
+
+
+def is_version_proven(paths: Paths) -> bool:
+    """Return whether the files that are being installed have passed a trial in this cluster.
+
+    A new VM installs while its agent is still asking the peers, so this may wait a minute there.
+    Call it only before a refusal.
+    """
+    is_first_boot = not (paths.config_dir / "setup.version").exists()
+    if is_first_boot and paths.installed_flag.exists():
+        deadline = time.monotonic() + AGENT_ANSWER_SECONDS
+        while not paths.proven_checksums.exists() and time.monotonic() < deadline:
+            time.sleep(1)
+    proven = read_lines(paths.proven_checksums)
+    return bool(proven) and proven == read_lines(paths.setup_checksums)
 
 
 def read_application_entries(paths: SetupPaths) -> list[dict[str, Any]]:

@@ -9,6 +9,7 @@ from functools import cache, partial
 
 import pytest
 
+from agent.setup.state import is_version_proven
 from deploy.release.signing import encrypt_text
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.agent.support import loader
@@ -92,6 +93,36 @@ def test_node_reports_progress_of_application_update(world):
 def issue_step(world, number, **fields):
     step = STEP._replace(number=number, **fields)
     world.set_peer_active("node1", proven_version=STEP.version, rollout_step=step)
+
+
+def test_installation_learns_whether_its_version_is_proven(world):
+    adopt_application(world, NEW)
+    for _ in range(3):
+        run_and_read_progress(world)
+    assert world.paths.setup_checksums.read_text() == f"{NEW}\n"
+    assert not is_version_proven(world.paths)
+    issue_step(world, 2, state="proven")
+    run_and_read_progress(world)
+    assert is_version_proven(world.paths)
+
+    later = {"version": "3 0c0c0c0c", "attempt": 2, "previous_version": STEP.version}
+    issue_step(world, 3, **later)
+    adopt_application(world, OLD, version=later["version"])
+    for _ in range(3):
+        run_and_read_progress(world)
+    assert world.paths.setup_checksums.read_text() == f"{OLD}\n"
+    assert not is_version_proven(world.paths)
+
+
+def test_new_vm_learns_that_the_files_of_its_first_boot_are_proven(world):
+    (world.paths.config_dir / "setup.done").unlink()
+    world.paths.setup_checksums.write_text(f"{NEW}\n")
+    issue_step(world, 2, state="proven", node=None, previous_version=STEP.version)
+    adopt_application(world, NEW)
+    for _ in range(2):
+        run_and_read_progress(world)
+    assert not (world.paths.config_dir / "setup.version").exists()
+    assert is_version_proven(world.paths)
 
 
 def fail_setup(world):
