@@ -4,7 +4,8 @@ setup.py gives each of them a drop-in with `PartOf=active.target`. So they remai
 they and their dependencies keep their start guards. But the agent neither starts nor misses them.
 """
 
-from agent.service.dependencies import PULLS_IN_PROPERTIES, find_managed_units
+from agent.service.dependencies import find_managed_units
+from agent.service.dependency_table import PULLS_IN_PROPERTIES
 from agent.service.systemd import ACTIVE_TARGET, Units
 from agent.util.paths import DROPPED_DROP_IN, Paths
 

@@ -2,7 +2,7 @@
 
 import contextlib
 
-from agent.service.dependencies import STARTED_BY_PROPERTIES
+from agent.service.dependency_table import STARTED_BY_PROPERTIES
 from agent.service.records import has_cluster_drop_in, known_units
 from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT, INACTIVE_EXIT, Unit, show_units
 from agent.service.unit_files import scan_units_part_of

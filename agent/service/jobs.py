@@ -8,8 +8,8 @@ whatever its `Type=`. A unit that the service starts by itself is never part of 
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 
-from agent.service.dependencies import PULLS_IN_PROPERTIES
-from agent.service.systemd import ACTIVE_TARGET, TRIGGER_SUFFIXES, WANTED_BY_PROPERTIES, Unit, Units
+from agent.service.dependency_table import PULLS_IN_PROPERTIES, WANTED_BY_PROPERTIES
+from agent.service.systemd import ACTIVE_TARGET, TRIGGER_SUFFIXES, Unit, Units
 
 Jobs = Mapping[str, set[str]]
 """The units of each job, by the name of the service that the trigger activates."""

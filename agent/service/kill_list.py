@@ -9,6 +9,7 @@ import re
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
+from agent.service.dependency_table import STOPS_WITH_PROPERTIES
 from agent.service.records import has_cluster_drop_in
 from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT, STOP_UNIT
 from agent.service.unit_files import glob_unit_files, read_unit_setting, resolve_unit_alias
@@ -38,7 +39,7 @@ def list_unloaded_followers(paths: Paths, owners: Collection[str]) -> set[str]:
         (name, owner)
         for name, path in glob_unit_files(paths, "*.service")
         if "@." in name or not any(map(path.is_relative_to, package_directories))
-        for owner in read_unit_setting(path, ("PartOf", "Requires", "BindsTo"))
+        for owner in read_unit_setting(path, STOPS_WITH_PROPERTIES)
     ]
     followers: set[str] = set()
     pending = set(owners)
