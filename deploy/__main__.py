@@ -4,17 +4,24 @@ Failures of the environment, such as a full disk or a missing permission, are re
 sentence. A traceback always means a bug in this program.
 """
 
+import atexit
 import contextlib
 import errno
+import gc
 import io
 import os
-import subprocess
 import sys
+lazy import subprocess
+
+lazy import click
 
 from deploy import CommandError
-from deploy.azure.error_hints import expand_hint_commands
 from deploy.util.checkout import CHECKOUT_DIR
-from deploy.util.environment import (
+lazy from agent import ConfigError
+lazy from deploy.azure.error_hints import expand_hint_commands
+lazy from deploy.root_command import root_command
+lazy from deploy.status.explaining.lab_memory import explain_failed_lab_writes
+lazy from deploy.util.environment import (
     COMMAND_NAME,
     RootRequiredError,
     format_install_hint,
@@ -48,6 +55,9 @@ ERRNO_HINTS = {
 
 def main() -> int:
     """Run the command line, report expected errors on standard error, and return the exit code."""
+    # The Azure SDK has thousands of classes, which the collector would visit again and again.
+    gc.set_threshold(100_000)
+    atexit.register(gc.freeze)
     prepare_streams()
     try:
         return run_cli()
@@ -69,18 +79,6 @@ def main() -> int:
 
 def run_cli() -> int:
     """Run the requested subcommand, with sudo if it needs root, and return its exit code."""
-    # Importing here lets a missing dependency be reported without a traceback.
-    try:
-        import click  # noqa: PLC0415
-
-        from agent import ConfigError  # noqa: PLC0415
-        from deploy.root_command import root_command  # noqa: PLC0415
-        from deploy.status.explaining.lab_memory import explain_failed_lab_writes  # noqa: PLC0415
-    except ModuleNotFoundError as error:
-        raise CommandError(
-            f"The Python package {error.name} is not installed. To install it,"
-            f" {format_install_hint()}."
-        ) from error
     try:
         with explain_failed_lab_writes():
             # On Windows, Click would expand `*`, `~` and variables even in a command for a node.
@@ -90,6 +88,12 @@ def run_cli() -> int:
     except RootRequiredError as error:
         reexec_as_root(*error.extra_args)
         raise
+    except ModuleNotFoundError as error:  # A lazy import fails where it is first used.
+        extra = "azure" if str(error.name).startswith("azure") else ""
+        raise CommandError(
+            f"The Python package {error.name} is not installed. To install it,"
+            f" {format_install_hint(extra)}."
+        ) from error
     except ConfigError as error:
         return report_error(str(error))
     except click.ClickException as error:

@@ -1,56 +1,113 @@
-"""Assemble the commands of `python -m deploy` into one click group."""
+"""Assemble the commands of `python -m deploy` into one click group.
+
+Only the command that runs is imported. `--help` needs none, because it has their summaries here.
+"""
+
+from collections.abc import Callable
 
 import click
 
 from agent import __version__
-from deploy.cli.azure import azure_command
-from deploy.cli.check import check_command
-from deploy.cli.drill import drill_command
-from deploy.cli.init import init_command
-from deploy.cli.join import join_command
-from deploy.cli.keys import keys_command
-from deploy.cli.lab import lab_command
-from deploy.cli.node_files import agent_command, user_data_command
-from deploy.cli.patch import patch_command
-from deploy.cli.plan import plan_command
-from deploy.cli.publish import publish_command
-from deploy.cli.recover import recover_command
-from deploy.cli.roles import (
-    drain_command,
-    failback_command,
-    maintenance_command,
-    order_command,
-    switchover_command,
-    undrain_command,
+from deploy.util.lazy_mapping import LazyMapping
+lazy from deploy.cli import (
+    azure,
+    check,
+    drill,
+    init,
+    join,
+    keys,
+    lab,
+    node_files,
+    patch,
+    plan,
+    publish,
+    recover,
+    roles,
+    service,
+    shell,
+    status,
 )
-from deploy.cli.service import start_command, stop_command
-from deploy.cli.shell import logs_command, shell_command
-from deploy.cli.status import history_command, status_command, watch_command
-from deploy.prove.cli import prove_command
+lazy from deploy.prove.cli import prove_command
 
-COMMANDS_BY_TASK: dict[str, tuple[click.Command, ...]] = {
-    "Create a cluster": (init_command, lab_command, plan_command, azure_command, join_command),
-    "Observe a cluster": (
-        status_command,
-        watch_command,
-        history_command,
-        logs_command,
-        shell_command,
-    ),
-    "Move the active role": (
-        switchover_command,
-        drain_command,
-        undrain_command,
-        order_command,
-        failback_command,
-        maintenance_command,
-    ),
-    "Restore data": (stop_command, start_command),
-    "Update a cluster": (publish_command, patch_command, keys_command, recover_command),
-    "Test a cluster": (check_command, drill_command),
-    "Install nodes with your own tools": (user_data_command, agent_command),
+COMMANDS_BY_TASK = {
+    "Create a cluster": {
+        "init": "Create a cluster.toml, or copy an example.",
+        "lab": "Run a test cluster (the lab) on this machine.",
+        "plan": "Print what `azure up` would create, without signing in.",
+        "azure": "Create, update or delete the cluster on Azure.",
+        "join": "Form a cluster from existing VMs.",
+    },
+    "Observe a cluster": {
+        "status": "Show whether clients are served, and what to do if not.",
+        "watch": "Show a live `status` with the most recent changes.",
+        "history": "List the outages, and when and why the active node changed.",
+        "logs": "Show the journal of your service and of the cluster.",
+        "shell": "Open a root shell or run a command on a node.",
+    },
+    "Move the active role": {
+        "switchover": "Make another node active for a limited time.",
+        "drain": "Move the active role off a node and keep the node passive.",
+        "undrain": "Allow a drained node to become active again.",
+        "order": "Set which nodes are preferred as the active node.",
+        "failback": "Set when the preferred node takes over after a failover.",
+        "maintenance": "Suspend planned moves of the active role for a while.",
+    },
+    "Restore data": {
+        "stop": "Stop the service on all nodes, to restore its data.",
+        "start": "Undo `stop`, and wait until clients are served.",
+    },
+    "Update a cluster": {
+        "publish": "Roll out a new agent, new settings or a service version.",
+        "patch": "Install operating system updates, one node at a time.",
+        "keys": "Manage the signing keys and the cluster key.",
+        "recover": "Rebuild the state directory from a running cluster.",
+    },
+    "Test a cluster": {
+        "check": "Check the nodes for configuration mistakes.",
+        "drill": "Fail over and back, and measure the outage for clients.",
+    },
+    "Install nodes with your own tools": {
+        "user-data": "Print the cloud-init user data that sets up a node.",
+        "agent": "Print loader.py, the agent program that every node runs.",
+    },
 }
-"""The top-level commands under their headings, in the order of `--help` and docs/commands.md."""
+"""Each command's name and the first line of its help, in the order of docs/commands.md."""
+
+
+def load_azure_command() -> click.Command:
+    """Return the `azure` group with `prove`, which is defined in a higher layer."""
+    azure.azure_command.add_command(prove_command)
+    return azure.azure_command
+
+
+COMMAND_LOADERS: dict[str, Callable[[], click.Command]] = {
+    "agent": lambda: node_files.agent_command,
+    "azure": load_azure_command,
+    "check": lambda: check.check_command,
+    "drain": lambda: roles.drain_command,
+    "drill": lambda: drill.drill_command,
+    "failback": lambda: roles.failback_command,
+    "history": lambda: status.history_command,
+    "init": lambda: init.init_command,
+    "join": lambda: join.join_command,
+    "keys": lambda: keys.keys_command,
+    "lab": lambda: lab.lab_command,
+    "logs": lambda: shell.logs_command,
+    "maintenance": lambda: roles.maintenance_command,
+    "order": lambda: roles.order_command,
+    "patch": lambda: patch.patch_command,
+    "plan": lambda: plan.plan_command,
+    "publish": lambda: publish.publish_command,
+    "recover": lambda: recover.recover_command,
+    "shell": lambda: shell.shell_command,
+    "start": lambda: service.start_command,
+    "status": lambda: status.status_command,
+    "stop": lambda: service.stop_command,
+    "switchover": lambda: roles.switchover_command,
+    "undrain": lambda: roles.undrain_command,
+    "user-data": lambda: node_files.user_data_command,
+    "watch": lambda: status.watch_command,
+}
 
 HELP_TABLE_SPACING = 6
 """The columns that click reserves for indentation and gaps in a list of commands."""
@@ -63,7 +120,8 @@ class TaskGroup(click.Group):
         """Write one section per task, with the summaries of all sections aligned."""
         name_width = max(map(len, self.list_commands(ctx)))
         summary_width = formatter.width - HELP_TABLE_SPACING - name_width
-        for task, commands in COMMANDS_BY_TASK.items():
+        for task, summaries in COMMANDS_BY_TASK.items():
+            commands = [click.Command(name, help=summary) for name, summary in summaries.items()]
             rows = [
                 (f"{command.name:{name_width}}", command.get_short_help_str(summary_width))
                 for command in commands
@@ -76,11 +134,8 @@ class TaskGroup(click.Group):
     "deploy",
     cls=TaskGroup,
     context_settings={"help_option_names": ["-h", "--help"]},
-    commands=[command for commands in COMMANDS_BY_TASK.values() for command in commands],
+    commands=LazyMapping(COMMAND_LOADERS, lambda name: COMMAND_LOADERS[name]()),
 )
 @click.version_option(__version__, message="%(version)s")
 def root_command() -> None:
     """Deploy and operate an active-passive cluster, on Azure or in a local lab."""
-
-
-azure_command.add_command(prove_command)

@@ -12,11 +12,12 @@ from deploy.azure.az_cli import get_default_subscription
 from deploy.cli.options import PATH_TYPE, all_setting_options, no_wait_option
 from deploy.cluster.settings import Settings, load_settings
 from deploy.display.console import create_plain_console
-from deploy.operations.azure.lazy_import import import_azure_operations
 from deploy.operations.change.apply_release import EXIT_NOT_APPLIED, ClusterSession
 from deploy.operations.change.verdict import wait_after_deployment
 from deploy.release.publish import Publication
 from deploy.state_dir import get_state_dir
+lazy from deploy.azure.client import AzureTarget
+lazy from deploy.operations.azure import workflows
 
 EXIT_CHANGES_PENDING = 3
 """The exit code of `azure plan` if there is something to do. Errors exit with 2."""
@@ -93,7 +94,7 @@ def up_command(
             click.get_current_context().exit(EXIT_NOT_APPLIED)
 
     console = create_plain_console()
-    import_azure_operations().deploy_cluster(
+    workflows.deploy_cluster(
         target, settings, console, adopt=adopt, new_disk=new_disk, yes=yes, wait=wait
     )
 
@@ -114,8 +115,7 @@ def plan_command(config: Path | None, *, adopt: bool, new_disk: bool, **options:
     code is 0 if the cluster is up to date, and 3 if changes are pending.
     """
     target, settings = resolve_cluster_target(config, options)
-    operations = import_azure_operations()
-    has_changes = operations.preview_changes(
+    has_changes = workflows.preview_changes(
         target, settings, create_plain_console(), adopt=adopt, new_disk=new_disk
     )
     if has_changes:
@@ -128,7 +128,7 @@ def plan_command(config: Path | None, *, adopt: bool, new_disk: bool, **options:
 def template_command(config: Path | None, **options: Any) -> None:
     """Print an ARM template that creates the cluster."""
     target, settings = resolve_cluster_target(config, options)
-    template, key_file = import_azure_operations().generate_template(target, settings)
+    template, key_file = workflows.generate_template(target, settings)
     click.echo(json.dumps(template, indent=2))
     click.echo(
         f"Set the template's clusterKey parameter to the contents of {key_file}.",
@@ -153,11 +153,12 @@ def down_command(
     that `azure up` did not create.
     """
     target, settings = resolve_cluster_target(config, {"name": name, **options})
-    operations = import_azure_operations()
-    operations.delete_cluster(target, settings.name, create_plain_console(), disk=disk, yes=yes)
+    workflows.delete_cluster(target, settings.name, create_plain_console(), disk=disk, yes=yes)
 
 
-def resolve_cluster_target(config: Path | None, options: dict[str, Any]) -> tuple[Any, Settings]:
+def resolve_cluster_target(
+    config: Path | None, options: dict[str, Any]
+) -> tuple[AzureTarget, Settings]:
     """Return the target and the settings, and refuse another subscription than the cluster's."""
     target, settings = resolve_target_and_settings(config, options)
     state = get_state_dir(settings.name)
@@ -174,16 +175,16 @@ def resolve_cluster_target(config: Path | None, options: dict[str, Any]) -> tupl
 
 def resolve_target_and_settings(
     config: Path | None, options: dict[str, Any]
-) -> tuple[Any, Settings]:
+) -> tuple[AzureTarget, Settings]:
     """Return the Azure subscription and cloud to use, and the cluster's settings.
 
     The subscription comes from the options, else from the cluster's `endpoints.json`, else from
     `az`. The saved one must win over `az`, whose default may have changed since the deployment:
     another subscription would get a second cluster with the same key.
     """
-    import_azure_operations()  # A missing Azure SDK is reported before any other error.
+    default_endpoint = AzureTarget.arm_endpoint  # This reports a missing SDK before other errors.
     subscription = options.pop("subscription")
-    arm_endpoint = options.pop("arm_endpoint")
+    arm_endpoint = options.pop("arm_endpoint") or default_endpoint
     authority = options.pop("authority")
     for option, url in (("--arm-endpoint", arm_endpoint), ("--authority", authority)):
         if url and not url.startswith("https://"):
@@ -192,7 +193,4 @@ def resolve_target_and_settings(
     if not subscription:
         endpoints = get_state_dir(settings.name).read_endpoints_or_empty()
         subscription = endpoints.get("subscription") or get_default_subscription()
-    from deploy.azure.client import AzureTarget  # noqa: PLC0415 - The Azure SDK is optional.
-
-    target = AzureTarget(subscription, arm_endpoint or AzureTarget.arm_endpoint, authority or None)
-    return target, settings
+    return AzureTarget(subscription, arm_endpoint, authority or None), settings

@@ -19,12 +19,12 @@ from deploy.cli.options import CommandFunction, key_option, parse_path
 from deploy.cluster.settings import CLUSTER_NAME_PATTERN, SETTINGS_FILE, Settings, read_cluster_toml
 from deploy.lab import LAB_CLUSTER_NAME as LAB_NAME
 from deploy.lab import LAB_STATE_DIR as LAB_STATE
-from deploy.operations.change.apply_release import ClusterSession
-from deploy.release.publish import load_cached_release
-from deploy.release.signing import RECOVER_HINT
 from deploy.state_dir import StateDir, get_state_dir
 from deploy.util.environment import can_run_lab, get_program_command, quote_path
 from deploy.util.quoting import join_arguments
+lazy from deploy.operations.change.apply_release import ClusterSession
+lazy from deploy.release.publish import load_cached_release
+lazy from deploy.release.signing import RECOVER_HINT
 
 CLUSTER_ENV_VAR = "ACTIVE_PASSIVE_CLUSTER"
 CLUSTER_OPTION_HELP = (

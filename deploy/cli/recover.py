@@ -12,7 +12,6 @@ from deploy.cli.options import PATH_TYPE, key_option
 from deploy.cluster.plan import build_endpoints
 from deploy.cluster.ports import parse_forwarded_ports
 from deploy.cluster.settings import load_settings
-from deploy.operations.azure.lazy_import import import_azure_operations
 from deploy.operations.change.apply_release import ClusterSession, OperatorSession
 from deploy.operations.change.signing_key import resolve_signing_key
 from deploy.operations.keys.recover import (
@@ -29,6 +28,7 @@ from deploy.operations.publish.join import parse_balancer_address
 from deploy.release.edit import validate_may_sign
 from deploy.state_dir import get_state_dir
 from deploy.util.programs import require_program
+lazy from deploy.operations.azure import workflows
 
 
 @click.command("recover")
@@ -85,7 +85,7 @@ def recover_command(
         elif not endpoints:
             azure_options["subscription"] = azure_options["subscription"] or cluster.subscription
             target, _ = resolve_target_and_settings(config, azure_options)
-            endpoints, region = import_azure_operations().discover_endpoints(
+            endpoints, region = workflows.discover_endpoints(
                 target, cluster.release.cluster, cluster.settings.cluster_port, cluster.web_site
             )
             state.write_region(region)

@@ -18,13 +18,8 @@ from deploy.cli.options import (
     PATH_TYPE,
 )
 from deploy.display.error_lines import ErrorLine
-from deploy.display.history import render_history_table, save_history_plot
 from deploy.display.status import Screen, print_status_changes, show_live_status
 from deploy.lab import LAB_STATE_DIR
-from deploy.lab.process import is_running
-from deploy.operations.nodes.access import open_node_access
-from deploy.operations.nodes.failure_lines import fetch_error_lines
-from deploy.status.history.role_history import fetch_history
 from deploy.status.judging.cluster_view import (
     ClusterView,
     Verdict,
@@ -33,6 +28,11 @@ from deploy.status.judging.cluster_view import (
 )
 from deploy.status.judging.failing_nodes import find_failing_nodes
 from deploy.status.reading.fetch import load_cluster_endpoints
+lazy from deploy.display.history import render_history_table, save_history_plot
+lazy from deploy.lab.process import is_running
+lazy from deploy.operations.nodes.access import open_node_access
+lazy from deploy.operations.nodes.failure_lines import fetch_error_lines
+lazy from deploy.status.history.role_history import fetch_history
 
 EXIT_NOT_SERVED = 3
 

@@ -22,6 +22,7 @@ from deploy.status.history.role_history import (
 from deploy.status.reading.reason_codes import collect_reason_codes
 from deploy.util.environment import format_install_hint
 from deploy.util.files import write_atomically
+lazy from deploy.display.history_plot import render_timeline
 
 MAX_SECONDS_SHOWN = 600
 """Outages of this length or more are shown in minutes."""
@@ -142,13 +143,13 @@ def save_history_plot(
     if image_format not in ("svg", "png"):
         raise CommandError(f"The file name for --picture must end in .svg or .png, but is {file}.")
     try:
-        from deploy.display.history_plot import render_timeline  # noqa: PLC0415 - needs matplotlib
+        image = render_timeline(history.role_changes, nodes, since, now, image_format)
     except ModuleNotFoundError as error:
         raise CommandError(
             f"--picture needs the Python package {error.name}, which is not installed:"
             f" {format_install_hint('picture')}."
         ) from error
-    write_atomically(file, render_timeline(history.role_changes, nodes, since, now, image_format))
+    write_atomically(file, image)
 
 
 def format_outage_duration(change: RoleChange) -> str:

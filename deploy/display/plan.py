@@ -23,6 +23,7 @@ from deploy.cluster.plan import (
 from deploy.cluster.ports import format_number_ranges, format_ports
 from deploy.cluster.settings import Settings
 from deploy.display.production import describe_production_gaps, describe_untested_image
+lazy from agent.config.identity import SHARED_DISK_NAME
 
 
 def print_plan(plan: Plan, console: Console) -> None:
@@ -138,9 +139,6 @@ def describe_resources(plan: Plan) -> Iterator[tuple[str, str]]:
 
 def describe_required_disk(settings: Settings) -> str:
     """Return what `disk_gib` demands of VMs that this command does not create."""
-    # This module imports `requests`, which would slow down the start of every command.
-    from agent.config.identity import SHARED_DISK_NAME  # noqa: PLC0415
-
     if settings.frontend == "dns":
         step = "VMs in different regions cannot share a disk."
     else:

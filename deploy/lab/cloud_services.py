@@ -26,11 +26,11 @@ from deploy.lab import (
 from deploy.lab.container import Container
 from deploy.lab.mounts import mount_overlay
 from deploy.lab.network import FABRIC_NAMESPACE, describe_foreign_route
-from deploy.release import publish
+from deploy.state_dir import SITE_DIR_NAME
 from deploy.status.reading.fetch import fetch_url
 from deploy.util.files import write_atomically
 
-LAB_SITE_DIR = LAB_STATE_DIR / publish.SITE_DIR_NAME
+LAB_SITE_DIR = LAB_STATE_DIR / SITE_DIR_NAME
 """The web site's document root, which `deploy.release.publish` fills."""
 
 HAPROXY_STATS_PORT = 8404

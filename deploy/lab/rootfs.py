@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
+lazy import fcntl
 
 from agent.util.files import read_optional_text
 from deploy import CommandError
@@ -187,8 +188,6 @@ def build_once(target: Path, build_in: Callable[[Path], object]) -> None:
     Unused entries of the same kind are then removed, except recent ones, which another checkout may
     need.
     """
-    import fcntl  # noqa: PLC0415 - Other commands must work on systems without fcntl.
-
     ensure_directory(LAB_CACHE_DIR)
     with (LAB_CACHE_DIR / ".lock").open("w", encoding="utf-8") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # The holder's build has a timeout, so this wait ends.

@@ -9,7 +9,7 @@ from deploy.azure.reconcile import ROLE_WAIT, Action
 from deploy.operations.azure.workflows import delete_temporary_cluster
 from deploy.prove.report import CheckSkippedError, Finding, NotMeasuredError
 from deploy.prove.temporary_cluster import TemporaryCluster
-from deploy.release.publish import CACHED_RELEASE_FILE
+from deploy.state_dir import CACHED_RELEASE_FILE
 
 CREATION_LIMIT_SECONDS = 900
 FIRST_UPLOAD_LIMIT_SECONDS = 150

@@ -9,6 +9,7 @@ import click
 from deploy.cli.azure import azure_target_options, resolve_target_and_settings
 from deploy.cli.options import PATH_TYPE, setting_options
 from deploy.display.console import create_plain_console
+lazy from deploy.prove.run import run_acceptance_test
 
 
 @click.command("prove")
@@ -43,8 +44,6 @@ def prove_command(config: Path | None, file: Path | None, *, yes: bool, **option
     that the wait for the role hides is "not measured", which is no failure.
     """
     target, settings = resolve_target_and_settings(config, options)
-    from deploy.prove.run import run_acceptance_test  # noqa: PLC0415 - needs Azure's packages
-
     file = file or Path(f"prove-{time.strftime('%Y-%m-%dT%H%MZ', time.gmtime())}.html")
     if not run_acceptance_test(target, settings, create_plain_console(), file, yes=yes):
         click.get_current_context().exit(1)

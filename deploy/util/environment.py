@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
+lazy from importlib.metadata import requires
 
 from deploy import PROJECT_NAME, CommandError
 from deploy.util.checkout import CHECKOUT_DIR
@@ -114,8 +115,6 @@ def format_venv_steps(target: str) -> str:
 
 def list_requirements(extra: str) -> Iterator[str]:
     """Yield the pip requirements of a package extra, or the base ones if `extra` is empty."""
-    from importlib.metadata import requires  # noqa: PLC0415 - Most commands do not need it.
-
     for requirement in requires(PROJECT_NAME) or ():
         specifier, _, condition = requirement.partition(";")
         required_by_extra = condition.partition("extra == ")[2].strip("'\" )")

@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+lazy import fcntl
+lazy import msvcrt
 
 from deploy import CommandError
 from deploy.util.text import FOREIGN_BYTE_PATTERN, convert_line_endings, decode_text
@@ -152,12 +154,8 @@ def hold_file_lock(file: Path, busy_message: str) -> Iterator[None]:
 def lock_descriptor(descriptor: int) -> None:
     """Lock an open file exclusively without waiting, and raise `OSError` if it is locked."""
     if sys.platform == "win32":
-        import msvcrt  # noqa: PLC0415 - Each of these modules exists on one platform only.
-
         msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
     else:
-        import fcntl  # noqa: PLC0415
-
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 

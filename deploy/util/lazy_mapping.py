@@ -1,16 +1,16 @@
-"""A mapping for files that are too large to read unless they are needed."""
+"""A mapping for values that are too costly to load unless they are needed, such as large files."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 
-class LazyMapping(Mapping[str, bytes]):
+class LazyMapping[ValueT](Mapping[str, ValueT]):
     """Has fixed names, and calls `load` whenever the value for one of them is needed."""
 
-    def __init__(self, names: Iterable[str], load: Callable[[str], bytes]) -> None:
+    def __init__(self, names: Iterable[str], load: Callable[[str], ValueT]) -> None:
         self.names = dict.fromkeys(names)
         self.load = load
 
-    def __getitem__(self, name: str) -> bytes:
+    def __getitem__(self, name: str) -> ValueT:
         if name not in self.names:
             raise KeyError(name)
         return self.load(name)

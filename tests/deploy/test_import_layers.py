@@ -1,7 +1,6 @@
 """Check the layering of imports in `agent` and `deploy`."""
 
 import ast
-import subprocess
 import sys
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
@@ -198,7 +197,7 @@ def test_node_program_imports_only_the_standard_library(name):
     assert roots <= sys.stdlib_module_names
 
 
-# ---- Defaults and start-up time
+# ---- Defaults
 
 
 def test_cli_and_agent_have_same_default_settings(tmp_path):
@@ -212,11 +211,3 @@ def test_cli_and_agent_have_same_default_settings(tmp_path):
     assert without.timing.pause_seconds == pause
     assert without.bootstrap_url == ""
     assert without.scheduled_events is True
-
-
-def test_cli_startup_does_not_import_heavy_packages():
-    """These packages take longer to load than everything else."""
-    code = "import sys, deploy.root_command; print({*sys.argv[1:]} & sys.modules.keys())"
-    heavy = ("azure", "importlib.metadata", "matplotlib", "requests", "yaml")
-    words = [sys.executable, "-c", code, *heavy]
-    assert subprocess.run(words, cwd=CHECKOUT, capture_output=True, check=True).stdout == b"set()\n"

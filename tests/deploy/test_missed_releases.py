@@ -12,7 +12,6 @@ from deploy.release import publish
 from deploy.release.edit import add_signer, remove_signer, serialize_release
 from deploy.release.publish import (
     CURRENT_RELEASE_PATH,
-    SITE_DIR_NAME,
     DirectorySite,
     fetch_and_cache_release,
     get_release_path,
@@ -20,7 +19,7 @@ from deploy.release.publish import (
     load_cached_release,
 )
 from deploy.release.signing import RECOVER_HINT, encrypt_text, read_public_key, sign_data
-from deploy.state_dir import StateDir
+from deploy.state_dir import SITE_DIR_NAME, StateDir
 from tests.deploy.support import fake_cluster
 from tests.support.messages import assert_names, raises_naming
 from tests.support.ssh_keys import make_ssh_key

@@ -13,7 +13,6 @@ from deploy.lab.state import Lab, build_lab_plan
 from deploy.operations.lab import life_cycle
 from deploy.release.edit import describe_agent_files
 from deploy.release.publish import (
-    SITE_DIR_NAME,
     DirectorySite,
     cache_release,
     fetch_and_cache_release,
@@ -21,6 +20,7 @@ from deploy.release.publish import (
     publish_release,
 )
 from deploy.release.signing import find_signing_key
+from deploy.state_dir import SITE_DIR_NAME
 from tests.deploy.support import fake_cluster, held_nodes
 from tests.deploy.support.fake_cluster import AGENT
 from tests.support.messages import assert_names

@@ -42,7 +42,7 @@ LAB_SECTIONS = ("down", "up")
 def list_subcommands(group: click.Group) -> list[click.Command]:
     """Return the visible subcommands of a group, in the order of its `--help`."""
     if isinstance(group, TaskGroup):
-        return [command for commands in COMMANDS_BY_TASK.values() for command in commands]
+        return [group.commands[name] for names in COMMANDS_BY_TASK.values() for name in names]
     return [command for _, command in sorted(group.commands.items()) if not command.hidden]
 
 
@@ -177,8 +177,8 @@ def format_usage(context: click.Context) -> str:
 def render_tasks() -> str:
     """Return a list of the tasks, each with links to the sections of its commands."""
     items = []
-    for task, commands in COMMANDS_BY_TASK.items():
-        links = ", ".join(f"[`{command.name}`](#{command.name})" for command in commands)
+    for task, names in COMMANDS_BY_TASK.items():
+        links = ", ".join(f"[`{name}`](#{name})" for name in names)
         items.append(wrap_text(f"**{task}:** {links}", "- ", "  "))
     return "\n".join(items)
 

@@ -42,6 +42,12 @@ def test_help_lists_every_command_under_exactly_one_task():
     assert sorted(listed_names) == sorted(root_command.commands)
 
 
+def test_help_shows_the_first_line_of_each_commands_own_help():
+    listed = {name: line for task in COMMANDS_BY_TASK.values() for name, line in task.items()}
+    commands = root_command.commands.values()
+    assert listed == {command.name: command.help.splitlines()[0] for command in commands}
+
+
 def test_command_reference_has_same_order_as_help():
     listed_names = [name for names in read_help_sections().values() for name in names]
     reference = render_reference()

@@ -37,8 +37,9 @@ def run_command(address, arguments):
 
 
 def preload(modules):
-    """Import the modules, and bundle the agent."""
-    for name in ("deploy.root_command", *modules):
+    """Import all commands and the modules, and bundle the agent."""
+    list(importlib.import_module("deploy.root_command").root_command.commands.values())
+    for name in modules:
         importlib.import_module(name)
     importlib.import_module("deploy.release.edit").build_agent()
     gc.freeze()  # Spares the commands from scanning these objects.

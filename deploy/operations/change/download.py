@@ -1,13 +1,13 @@
 """Download a file from the release web site, as a node does."""
 
+lazy import requests
+
 from agent.installer.parts import PART_BYTES
 from deploy.release.signing import ENCRYPTION_OVERHEAD_BYTES
 
 
 def download(url: str, timeout_seconds: float) -> bytes | None:
     """Return a file of the release web site, or None if it is unavailable or too large."""
-    import requests  # noqa: PLC0415 - Most commands do not need it.
-
     content = b""
     try:
         with requests.get(url, timeout=timeout_seconds, stream=True) as response:

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import click
 
-from deploy.operations.azure.lazy_import import import_azure_operations
 from deploy.operations.change.exports import open_served_directories
 from deploy.release.publish import ReleaseSite
 from deploy.release.site_directories import (
@@ -15,6 +14,7 @@ from deploy.release.site_directories import (
     validate_site_is_current,
 )
 from deploy.state_dir import StateDir
+lazy from deploy.operations.azure import workflows
 
 
 @contextmanager
@@ -29,6 +29,6 @@ def open_release_site(state_dir: Path) -> Iterator[ReleaseSite]:
             raise make_lost_site_error(state, "does not exist")
     # Read these first, so that a wrong cluster is reported even without the Azure packages.
     endpoints = state.read_azure_endpoints()
-    with import_azure_operations().open_blob_site(endpoints) as site:
+    with workflows.open_blob_site(endpoints) as site:
         validate_site_is_current(site, state)
         yield site

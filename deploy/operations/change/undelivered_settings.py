@@ -19,9 +19,9 @@ from deploy.cluster.settings import (
     Settings,
     list_settings,
 )
-from deploy.operations.azure.lazy_import import import_azure_operations
 from deploy.state_dir import StateDir
 from deploy.util.environment import get_program_command, quote_path
+lazy from deploy.operations.azure import workflows
 
 FIXED_ON_ANY_VMS = ("nodes", "cluster_port")
 """The settings that the nodes themselves have, and that a cluster can never change."""
@@ -127,8 +127,8 @@ def ask_azure(settings: Settings, saved: dict[str, Any], state: StateDir) -> dic
     """Return by name whether Azure still lacks a setting. It is left out if that is unknown."""
     try:
         endpoints = state.read_azure_endpoints()
-        return dict(import_azure_operations().find_pending_settings(endpoints, settings, saved))
-    except CommandError:  # A pipeline's role may not read the resources.
+        return dict(workflows.find_pending_settings(endpoints, settings, saved))
+    except CommandError, ModuleNotFoundError:  # A pipeline's role may not read the resources.
         return {}
 
 

@@ -13,7 +13,6 @@ from agent.config.timing import compute_max_failover_seconds, derive_timing
 from agent.util.clocks import format_utc_ms
 from deploy import CommandError
 from deploy.lab import LAB_STATE_DIR as LAB_STATE
-from deploy.operations.azure.lazy_import import import_azure_operations
 from deploy.operations.change.apply_release import (
     ChangeRequest,
     ClusterSession,
@@ -49,6 +48,7 @@ from deploy.status.judging.cluster_view import (
     poll_cluster_views,
 )
 from deploy.status.reading.fetch import load_cluster_endpoints
+lazy from deploy.operations.azure import workflows
 
 PREFERENCE_TTL_SECONDS = 600
 """The drill's switchover expires after this time, in case this computer dies during the drill."""
@@ -96,8 +96,7 @@ class Drill:
         """Power the originally active VM on or off, on Azure or in the local lab."""
         state = StateDir(self.session.state_dir)
         if state.is_on_azure:
-            azure = import_azure_operations()
-            azure.set_node_power(state.read_azure_endpoints(), self.original_node, is_on=is_on)
+            workflows.set_node_power(state.read_azure_endpoints(), self.original_node, is_on=is_on)
         else:
             set_node_power(self.original_node, is_on=is_on)
 

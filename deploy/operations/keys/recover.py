@@ -15,7 +15,6 @@ from agent.config.release import (
 from agent.config.settings import AgentSettings, build_agent_settings, parse_conf_text
 from deploy import CommandError
 from deploy.node_programs import node_program
-from deploy.operations.azure.lazy_import import import_azure_operations
 from deploy.operations.change.apply_release import (
     ChangeRequest,
     ClusterSession,
@@ -46,7 +45,6 @@ from deploy.release.edit import (
 from deploy.release.mirrored_site import MirroredSite
 from deploy.release.parts import describe_site_paths
 from deploy.release.publish import (
-    CACHED_RELEASE_FILE,
     CURRENT_RELEASE_PATH,
     DirectorySite,
     ReleaseSite,
@@ -66,11 +64,12 @@ from deploy.release.signing import (
     write_key_file,
 )
 from deploy.release.site_directories import find_copies
-from deploy.state_dir import StateDir
+from deploy.state_dir import CACHED_RELEASE_FILE, StateDir
 from deploy.status.judging.refused_release import Refusal, find_refusal
 from deploy.status.judging.running_cluster import fetch_known_nodes
 from deploy.util.files import write_atomically
 from deploy.util.programs import require_program
+lazy from deploy.operations.azure import workflows
 
 DOWNLOAD_TIMEOUT_SECONDS = 10
 
@@ -208,7 +207,7 @@ def open_refused_site(
 ) -> Iterator[ReleaseSite | None]:
     """Open the storage account or the directories that have the refused release, if any do."""
     if refusal and state.storage_url:
-        with import_azure_operations().open_blob_site(state.read_azure_endpoints()) as site:
+        with workflows.open_blob_site(state.read_azure_endpoints()) as site:
             yield site if find_displaced_release(site, cluster, refusal) else None
         return
     copies = find_copies(state, cluster.release)

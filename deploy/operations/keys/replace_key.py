@@ -19,7 +19,6 @@ from agent.config.release import Release
 from agent.protocol.marker import compute_key_id
 from deploy import PROJECT_NAME, CommandError
 from deploy.node_programs import node_program
-from deploy.operations.azure.lazy_import import import_azure_operations
 from deploy.operations.change.apply_release import (
     APPLY_SLACK_SECONDS,
     APPLY_TIMEOUT_PERIODS,
@@ -45,6 +44,7 @@ from deploy.state_dir import StateDir
 from deploy.status.judging.refused_release import validate_release_not_refused
 from deploy.status.judging.running_cluster import RunningCluster
 from deploy.util.programs import require_program
+lazy from deploy.operations.azure import workflows
 
 POLL_SECONDS = 2.0
 REPEAT_HINT = "run `active-passive keys replace` again"
@@ -143,8 +143,8 @@ def refresh_key_tag(session: ClusterSession) -> None:
     if not state.is_on_azure:
         return
     try:
-        import_azure_operations().update_key_tag(state.read_azure_endpoints(), state.read_key())
-    except CommandError:
+        workflows.update_key_tag(state.read_azure_endpoints(), state.ensure_key())
+    except CommandError, ModuleNotFoundError:
         session.echo(
             "The resource group's tag `key` could not be updated, and still names an earlier"
             " cluster key. `azure up` needs the tag only while it cannot read the latest release."

@@ -35,6 +35,7 @@ from deploy.util.checkout import CHECKOUT_DIR
 from deploy.util.environment import quote_path
 from deploy.util.files import read_text_file, write_atomically, write_json
 from deploy.util.programs import require_program
+lazy from agent.config import identity
 
 JOIN_SCRIPT_TEMPLATE = CHECKOUT_DIR / "deploy" / "cluster" / "join.sh"
 
@@ -180,9 +181,6 @@ def render_join_script(
     node: str, nodes: NodesInfo, settings: Settings, state: StateDir, allowed_signers: str
 ) -> str:
     """Return the shell script that turns an existing VM into the named cluster node."""
-    # This module imports `requests`, which would slow down the start of every command.
-    from agent.config import identity  # noqa: PLC0415
-
     bootstrap_url = f"{settings.web_site}/bootstrap"
     files = render_first_boot_files(
         node,

@@ -16,6 +16,8 @@ from threading import Timer
 from typing import Any
 from urllib.parse import urlsplit
 
+lazy import requests
+
 from agent.util.json_codec import from_json
 from deploy import CommandError
 from deploy.cluster.nodes_info import read_nodes
@@ -137,8 +139,6 @@ def measure_clock_offset_seconds(cluster: ClusterEndpoints) -> float:
 
 def fetch_date_header(web_site: str) -> str:
     """Return the Date header of a web site, or "" if the request fails."""
-    import requests  # noqa: PLC0415 - it is slow to import and rarely needed
-
     with contextlib.suppress(requests.RequestException):
         return requests.head(web_site, timeout=FETCH_TIMEOUT_SECONDS).headers.get("Date", "")
     return ""

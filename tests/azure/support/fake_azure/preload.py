@@ -15,6 +15,7 @@ import time
 from pathlib import Path
 
 from deploy.__main__ import main
+from deploy.root_command import root_command
 from tests.azure.support.fake_azure.certificate import make_certificate
 from tests.azure.support.fake_azure.operator import Operator
 from tests.azure.support.fake_azure.server import open_fake_azure
@@ -37,6 +38,7 @@ def warm_up(folder):
             time.sleep(0.01)
 
 
+list(root_command.commands.values())
 with tempfile.TemporaryDirectory() as directory:
     warm_up(Path(directory))
 assert threading.active_count() == 1, threading.enumerate()
