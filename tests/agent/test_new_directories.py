@@ -65,6 +65,16 @@ def test_disk_program_learns_each_answer_and_each_silence(world, report, expecte
     assert survey.answers == {NEW: {"node2": expected, "node3": PeerFiles.UNREACHABLE}}
 
 
+def test_answer_of_an_active_peer_is_never_final(world):
+    """The peer has become active since it looked, so its service may write at any moment."""
+    report = QUESTION._replace(has_files={NEW: False}, is_final=True)
+    world.start_as_passive()
+    world.set_peer_active("node2", directories=report)
+    world.run()
+    survey = read_directory_survey(world.paths.runtime_dir)
+    assert survey.answers[NEW]["node2"] == PeerFiles.NONE_SO_FAR
+
+
 def test_directory_that_the_disk_has_lost_is_not_taken_for_new(world):
     description = world.paths.config_dir / "setup/service.json"
     description.parent.mkdir()

@@ -37,3 +37,17 @@ def test_only_planned_demotion_extends_the_stop_of_its_own_term(world, seconds, 
     assert loader.read_optional_text(world.paths.runtime_dir / "planned") == text
     executor.term = 8
     assert executor.observe().planned_stop_seconds is None
+
+
+@pytest.mark.slow
+def test_lost_lease_is_no_planned_demotion(world):
+    """The other nodes may promote a successor at once, although this node has no fault."""
+    world.join_unit("writer.service", "active")
+    world.start_as_active()
+    world.run()
+    assert world.is_active
+    world.take_offline(*world.peers)
+    world.run()
+    world.run()
+    assert not world.is_active
+    assert not (world.paths.runtime_dir / "planned").exists()

@@ -19,7 +19,7 @@ from deploy.operations.change.apply_release import ClusterSession, publish_chang
 from deploy.operations.publish import strict
 from deploy.release import edit
 from deploy.release.service_stop import begin_stop
-from deploy.status.judging.cluster_view import fetch_cluster_view
+from deploy.status.judging.cluster_view import Verdict, fetch_cluster_view
 from deploy.status.reading.fetch import load_cluster_endpoints
 from tests.deploy.support import fake_cluster
 from tests.support.http_server import CLOSES
@@ -285,6 +285,15 @@ def test_release_does_not_serve_until_the_active_node_has_applied_it(project):
     view = fetch_cluster_view(load_cluster_endpoints(project.cluster.state))
     assert verdict.is_release_serving(view, release)
     assert not verdict.is_release_serving(view, release._replace(generation=release.generation + 1))
+
+
+def test_release_does_not_serve_while_its_active_node_has_no_clients(project):
+    project.publish()
+    view = fetch_cluster_view(load_cluster_endpoints(project.cluster.state))
+    assert view.active_node
+    release = project.cluster.read_release()
+    for outcome in set(Verdict) - {Verdict.SERVED}:
+        assert not verdict.is_release_serving(view._replace(verdict=outcome), release)
 
 
 def test_strict_refuses_if_no_node_answers(project):
