@@ -9,7 +9,12 @@ from agent.application.state import ApplicationStage, ApplicationState
 from agent.config.release import Application
 from agent.protocol.context import ClusterContext
 from agent.protocol.rollout import RolloutState, RolloutStep
-from agent.protocol.rollout_reason import AwaitedNode, SkippedNodes, describe_rollout_reason
+from agent.protocol.rollout_reason import (
+    AwaitedNode,
+    CanaryProblem,
+    SkippedNodes,
+    describe_rollout_reason,
+)
 from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.util.paths import Paths
@@ -28,7 +33,10 @@ def describe_rollout_progress(
     if step.state == RolloutState.FAILED:
         error = describe_rollout_reason(step.reason)
         message = f"version {version} failed on {step.node}: {error}"
-        return Reason("application_failed", message, node=step.node, version=version)
+        cause = None
+        if step.reason == CanaryProblem.DEMOTED_TWICE:
+            cause = Reason("canary_demoted_twice", error)
+        return Reason("application_failed", message, cause, node=step.node, version=version)
     context = result.context
     if isinstance(step.reason, AwaitedNode) and context.node_name not in context.drained:
         message = f"version {version} is held back, because {describe_rollout_reason(step.reason)}"

@@ -9,8 +9,10 @@ from functools import cache, partial
 
 import pytest
 
+from agent.protocol.rollout_reason import CanaryProblem
 from agent.setup.state import is_version_proven
 from deploy.release.signing import encrypt_text
+from deploy.status.explaining.hints import find_remedy
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.agent.support import loader
 from tests.agent.support.world import kill_at_step
@@ -123,6 +125,17 @@ def test_new_vm_learns_that_the_files_of_its_first_boot_are_proven(world):
         run_and_read_progress(world)
     assert not (world.paths.config_dir / "setup.version").exists()
     assert is_version_proven(world.paths)
+
+
+def test_version_that_failed_for_two_demotions_is_to_be_published_again_unchanged(world):
+    adopt_application(world, NEW)
+    for number, reason in enumerate((CanaryProblem.DEMOTED_TWICE, "web.service failed"), start=2):
+        issue_step(world, number, state="failed", node="node2", reason=reason)
+        for _ in range(2):
+            run_and_read_progress(world)
+        remedy = find_remedy(world.read_status()["codes"]["application_due"], "node2")
+        assert ("unchanged" in remedy) == (reason == CanaryProblem.DEMOTED_TWICE)
+        assert ("correct" in remedy) == (reason != CanaryProblem.DEMOTED_TWICE)
 
 
 def fail_setup(world):

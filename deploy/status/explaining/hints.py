@@ -49,6 +49,10 @@ REMEDY_BY_CODE = {
         f" and run {PUBLISH_COMMAND}"
     ),
     "azure_event": f"the node takes part again after the event. To follow that, {WATCH}",
+    "canary_demoted_twice": (
+        "the version need not be at fault, and may never have run. To see why the role has moved,"
+        f" run `active-passive history`. To try the unchanged files again, run {PUBLISH_COMMAND}"
+    ),
     "drained": "to let it be active again, run `active-passive undrain {node}`",
     # The output of a failed program may hold secrets, so it is only in a file on the node.
     "health_check_failed": (
