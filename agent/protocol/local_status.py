@@ -60,6 +60,8 @@ class ApplicationStatus(NamedTuple):
     application_error: RolloutReason | None = None
     rollout_step: RolloutStep = RolloutStep()  # The newest step that this node knows.
     is_canary: bool = False  # This node should become active to try a new version.
+    crashing_units: tuple[str, ...] = ()  # The optional units that keep exiting with an error here.
+    known_crashes: tuple[str, ...] = ()  # See `Marker.known_crashes`.
 
 
 class LocalService(NamedTuple):

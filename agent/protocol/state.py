@@ -238,6 +238,7 @@ def build_local_marker(context: ClusterContext, state: SafetyState, now: float) 
         installed_version=context.application.installed_version,
         application_error=context.application.application_error,
         rollout_step=context.application.rollout_step,
+        known_crashes=context.application.known_crashes,
         job_due_times=schedule.due_times,
         job_schedule=schedule._replace(due_times={}) if schedule.term else None,
         service_ports=context.service.ports,
