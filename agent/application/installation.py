@@ -70,7 +70,7 @@ def find_failed_setup(paths: Paths, state: ApplicationState) -> FailedSetup | No
 def read_refused_places(paths: Paths) -> UnlistedData | None:
     """Return the places for which the installer has last refused a version, or None."""
     problem = find_setup_problem(paths)
-    if problem is None or problem.cause is None:  # Only the installer's own refusals have a cause.
+    if problem is None or problem.cause is None:  # Only a refusal has a cause.
         return None
     data: UnlistedData | None = read_json(paths.refused_places, UnlistedData)
     return data

@@ -5,6 +5,7 @@ import re
 from agent.config.installed_secrets import SECRET_NAMES_FILE, SECRETS_FAILURE_PREFIX
 from agent.installer.description import EXIT_EXPLAINED, INSTALLER_NAME, PROBLEM_FILE_NAME
 from agent.service.records import is_setup_unfinished
+from agent.setup.cron_jobs import CRON_REFUSAL_PREFIX
 from agent.util.files import read_optional_text
 from agent.util.paths import Paths
 from agent.util.reason import Reason
@@ -22,6 +23,8 @@ def find_setup_problem(paths: Paths) -> Reason | None:
     reason = (read_optional_text(paths.config_dir / "setup.failed") or "").strip()
     if reason.startswith(SECRETS_FAILURE_PREFIX):
         return Reason("setup_failed", reason, file=SECRET_NAMES_FILE)
+    if reason.startswith(CRON_REFUSAL_PREFIX):
+        return Reason("setup_failed", reason, cause=Reason("cron_job_refused", reason))
     # Old versions of setup.sh wrote program output to this file, and that may contain secrets. The
     # reason is published, so accept only the known format.
     failure = re.fullmatch(r"(?:fetching )?([\w.@+~-]+) failed \(exit code (\d+)\)", reason)

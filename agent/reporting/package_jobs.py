@@ -1,4 +1,4 @@
-"""Find the cron files and timers of the service's packages that run on passive nodes too."""
+"""Find the cron files and the timers of the service's packages that run on passive nodes too."""
 
 import contextlib
 import gzip
@@ -11,17 +11,20 @@ from pathlib import Path
 from agent.disk.directories_conf import list_shared_directories
 from agent.service.records import known_units
 from agent.service.systemd import ACTIVE_TARGET
+from agent.setup.cron_jobs import (
+    ACTIVE_NODE_GUARD,
+    EVERY_NODE_COMMENT,
+    SYSTEM_CRONTABS,
+    does_cron_run_on_passive_nodes,
+    list_unguarded_jobs,
+    list_warned_cron_files,
+)
 from agent.util.commands import run_command
-from agent.util.files import read_optional_text
 from agent.util.http_types import RequestError
 from agent.util.paths import Paths
 
 NODE_PACKAGES = frozenset({"anacron", "apache2", "cron", "logrotate", "systemd"})
 """The jobs of these packages look after the node itself."""
-
-CRON_GUARDS = (ACTIVE_TARGET, "/run/systemd/system", "/active-passive/run-cron-job")
-"""A cron file that names one of these runs on the active node only, or yields to a timer. The last
-one is the launcher that agent/installer/cron.py gives to each cron file in `files`."""
 
 MAX_INSTALL_LOG_BYTES = 10_000_000
 DPKG_QUERY_TIMEOUT_SECONDS = 30
@@ -34,7 +37,8 @@ PACKAGE_TIMER_ADVICE = (
 )
 PACKAGE_CRON_ADVICE = (
     "To run such a cron job on the active node only, replace it with a timer of your service. Or"
-    f" begin its commands with `systemctl is-active --quiet {ACTIVE_TARGET} &&`."
+    f" begin its commands with `{ACTIVE_NODE_GUARD}`. If every node must run it, end"
+    f" them with `{EVERY_NODE_COMMENT}`."
 )
 
 
@@ -49,10 +53,14 @@ def find_package_owners(paths: Paths, patterns: list[str]) -> Iterator[tuple[str
         yield path, package
 
 
+def find_join_time(paths: Paths) -> float:
+    """Return when the agent was installed on this node."""
+    return min(path.lstat().st_ctime for path in paths.config_dir.iterdir())
+
+
 def list_packages_added_to_node(paths: Paths) -> set[str]:
     """Return the packages that were installed after the agent, as far back as dpkg's logs go."""
-    joined_at = min(path.lstat().st_ctime for path in paths.config_dir.iterdir())
-    since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(joined_at))
+    since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(find_join_time(paths)))
     packages: set[str] = set()
     for log in Path(paths.root, "var/log").glob("dpkg.log*"):
         open_log = gzip.open if log.suffix == ".gz" else open
@@ -75,20 +83,6 @@ def list_service_packages(paths: Paths) -> set[str]:
     return (owners | list_packages_added_to_node(paths)) - NODE_PACKAGES
 
 
-def list_unguarded_cron_files(paths: Paths) -> list[str]:
-    """Return the cron files that do something on every node."""
-    if not Path(paths.root, "usr/sbin/cron").exists():
-        return []
-    files = []
-    for path in Path(paths.root, "etc").glob("cron.*/*"):
-        text = re.sub(r"(?m)^\s*#.*", "", read_optional_text(path) or "")
-        # cron ignores a name with a dot, such as that of a backup.
-        is_run = text.strip() and "." not in path.name
-        if is_run and not any(guard in text for guard in CRON_GUARDS):
-            files.append(f"/{path.relative_to(paths.root)}")
-    return files
-
-
 def list_unguarded_timers(paths: Paths) -> list[str]:
     """Return the timers that are enabled, but are not part of the service."""
     links = paths.agent_unit.parent.glob("*.target.wants/*.timer")
@@ -101,20 +95,28 @@ def list_unguarded_timers(paths: Paths) -> list[str]:
 
 def describe_package_jobs(paths: Paths) -> Iterator[str]:
     """Yield a line for each such cron file and timer, and then how to tie them to the service."""
-    patterns = list_unguarded_cron_files(paths)
-    patterns += map(format_unit_pattern, list_unguarded_timers(paths))
+    unguarded = [*list_unguarded_jobs(paths)] if does_cron_run_on_passive_nodes(paths) else []
+    patterns = [*unguarded, *map(format_unit_pattern, list_unguarded_timers(paths))]
     try:
         packages = list_service_packages(paths)
         owners = dict(find_package_owners(paths, patterns))
+        # A script that tests for its line no longer writes it, so setup.py has not seen that job.
+        others = {
+            name
+            for name in set(unguarded).difference(list_warned_cron_files(paths))
+            if name not in owners or name in SYSTEM_CRONTABS
+            if Path(paths.root, name[1:]).lstat().st_ctime > find_join_time(paths)
+        }
     except (OSError, RequestError) as error:
         yield f"Could not look for the jobs of the service's packages: {error}"
         return
     jobs = sorted(path for path, package in owners.items() if package in packages)
     timers = [path for path in jobs if path.endswith(".timer")]
-    cron_files = [path for path in jobs if path not in timers]
+    cron_files = sorted(others.union(jobs).difference(timers))
     for group, advice in ((timers, PACKAGE_TIMER_ADVICE), (cron_files, PACKAGE_CRON_ADVICE)):
         for path in group:
             name = Path(path).name if path in timers else path
-            yield f"Warning: {name} of the package {owners[path]} runs on passive nodes too."
+            origin = "" if path in others else f" of the package {owners[path]}"
+            yield f"Warning: {name}{origin} runs on passive nodes too."
         if group:
             yield advice

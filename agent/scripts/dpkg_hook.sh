@@ -113,6 +113,8 @@ disable_servers_again() {
 if [ -e $notes_dir/process ] && [ "$(readlink $notes_dir/process)" != "$dpkg_process" ]; then
     exit 0 # Another dpkg is at work.
 fi
+# The cron jobs that packages create must not count as those of a setup script that is running.
+[ ! -e /etc/bootstrap/setup.cron-watch ] || timeout 60 /usr/bin/python3 -B /etc/bootstrap/setup.py cron "$1"
 case $1 in
     before)
         mkdir -p $notes_dir

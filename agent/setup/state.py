@@ -60,6 +60,12 @@ class SetupPaths(Paths):
         self.snapshots = self.config_dir / "setup.scans"
         self.apt_hooks = self.config_dir / "setup.apt"
 
+        # The changes of cron files while the script runs. dpkg_hook.sh tests for this file.
+        self.cron_watch = self.config_dir / "setup.cron-watch"
+        # Copies of the cron files whose new jobs were disabled, and the version that they are from.
+        self.disabled_cron_dir = self.config_dir / "setup.cron-disabled"
+        self.cron_watch_version = self.config_dir / "setup.cron-version"
+
         # systemd's `LoadCredential=` looks for secrets in this directory.
         self.credential_dir = Path(root, "etc/credstore")
         # These name the secrets that belong to the cluster, and their version once all are stored.

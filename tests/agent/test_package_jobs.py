@@ -41,7 +41,7 @@ def install_package(paths, package, files, *, age_seconds=-5):
     at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(time.time() - age_seconds))
     write(paths, "/var/log/dpkg.log", f"{at} install {package}:all <none> 1\n")
     for name, text in files.items():
-        write(paths, name, text)
+        write(paths, name, text).chmod(0o755)
 
 
 def enable(paths, unit, target="timers.target"):
@@ -104,8 +104,19 @@ def test_jobs_that_do_not_run_or_belong_to_the_node_are_not_listed(paths):
     install_package(paths, "apache2", {"/etc/cron.daily/apache2": "clean\n"})
     enable(paths, "masked.timer")
     (paths.agent_unit.parent / "masked.timer").symlink_to("/dev/null")
-    write(paths, "/etc/cron.d/of-operator", CRON_LINE)
     assert list_findings(paths) == []
+
+
+def test_job_without_a_package_is_listed_unless_it_is_older_than_the_agent(paths):
+    """The setup script of an earlier release may have installed it, and not write it again."""
+    install_package(paths, "cron", {"/etc/cron.d/of-image": CRON_LINE})
+    write(paths, "/etc/cron.d/generated", CRON_LINE)
+    time.sleep(0.02)  # The times of files are coarse.
+    paths.loader_conf.touch()
+    time.sleep(0.02)
+    write(paths, "/etc/crontab", CRON_LINE)
+    write(paths, "/etc/cron.d/declared", CRON_LINE.replace("\n", " # on every node\n"))
+    assert list_findings(paths) == ["/etc/crontab"]
 
 
 def test_package_is_found_in_rotated_log_and_its_cron_file_counts_only_with_cron(paths):

@@ -3,6 +3,8 @@
 tests/agent/scripts/test_pam_rule.py and tests/agent/test_cron_files.py have the quick tests.
 """
 
+import re
+
 import pytest
 
 from agent.update.render_files import PAM_FILES
@@ -111,7 +113,7 @@ def write_project(directory):
     files = {
         "cluster.toml": CONFIG + "".join(f'"{to}" = "{name}"\n' for to, name in sources.items()),
         "setup.sh": SETUP,
-        "node.cron": SYNTAX_JOBS.replace("@NAME@", "original"),
+        "node.cron": re.sub(r"@NAME@(-session)?", r"original\1 # on every node", SYNTAX_JOBS),
     }
     write_tree(directory, PLAIN_UNITS | files | {sources[to]: SHIPPED[to] for to in SHIPPED})
 

@@ -53,6 +53,7 @@ REMEDY_BY_CODE = {
         "the version need not be at fault, and may never have run. To see why the role has moved,"
         f" run `active-passive history`. To try the unchanged files again, run {PUBLISH_COMMAND}"
     ),
+    "cron_job_refused": f"then run {PUBLISH_COMMAND}",
     "drained": "to let it be active again, run `active-passive undrain {node}`",
     # The output of a failed program may hold secrets, so it is only in a file on the node.
     "health_check_failed": (
