@@ -12,6 +12,7 @@ from agent.config.installed_secrets import SECRET_NAMES_FILE
 from deploy import CommandError
 from deploy.cluster.setup_files import SetupFiles, convert_windows_script
 from deploy.util.files import expand_user_path
+from deploy.util.spooled_files import SpooledFiles
 from deploy.util.text import CONTROL_PATTERN, FOREIGN_BYTE_PATTERN, decode_text, describe_encoding
 
 SecretFiles = Mapping[str, bytes]
@@ -127,4 +128,4 @@ def add_secret_names(setup: SetupFiles, secret_paths: Iterable[str]) -> SetupFil
                 " `setup` setting, because every user on a node can read the setup files."
             )
     names = "".join(f"{name}\n" for name in sorted(secrets))
-    return {**setup, SECRET_NAMES_FILE: names.encode()}
+    return SpooledFiles(setup) | {SECRET_NAMES_FILE: names.encode()}

@@ -5,7 +5,6 @@ if they fit, which those of a `[service]` never do. Otherwise nodes download the
 from the release site.
 """
 
-import functools
 import os
 import re
 from base64 import b64encode
@@ -18,6 +17,7 @@ from agent.installer.parts import PART_BYTES
 from agent.util.files import EXECUTABLE_PREFIXES
 from deploy import CommandError
 from deploy.util.files import expand_user_path
+from deploy.util.spooled_files import SpooledFiles
 from deploy.util.text import (
     MARKED_WIDE_ENCODINGS,
     convert_windows_text,
@@ -108,14 +108,15 @@ def convert_windows_script(content: bytes) -> bytes:
     return content
 
 
-@functools.cache
 def compute_sha256(content: bytes) -> str:
-    """Return a file's checksum. `azure up` needs it for each node and for each draft release."""
+    """Return a file's checksum."""
     return sha256(content).hexdigest()
 
 
 def format_checksums(setup: SetupFiles) -> str:
     """Format the SHA-256 checksums of the files as `sha256sum` prints them."""
+    if isinstance(setup, SpooledFiles):
+        return "".join(f"{extent.checksum}  {name}\n" for name, extent in setup.extents.items())
     return "".join(f"{compute_sha256(data)}  {name}\n" for name, data in setup.items())
 
 

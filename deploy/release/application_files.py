@@ -17,6 +17,7 @@ from agent.config.release import Application
 from deploy.cluster.secret_files import SecretFiles
 from deploy.cluster.setup_files import SetupFiles, format_checksums
 from deploy.release.signing import decrypt_text, encrypt_bytes, encrypt_text
+from deploy.util.spooled_files import SpooledFiles
 
 VERSION_FILE_NAME = "VERSION"
 """The optional setup file whose first line is a human-readable version label."""
@@ -121,17 +122,17 @@ def parse_version_label(setup: SetupFiles) -> str:
 
 def encrypt_application_files(
     setup: SetupFiles, application: Application | None, key_file: Path
-) -> dict[str, bytes]:
+) -> SpooledFiles:
     """Encrypt the application's files with the cluster key, and return them by release site path.
 
     The result is empty if `application` is None.
     """
-    if not application:
-        return {}
-    return {
-        get_application_file_path(application, name): encrypt_bytes(data, key_file)
-        for name, data in setup.items()
-    }
+    encrypted = SpooledFiles()
+    if application:
+        for name, data in setup.items():
+            path = get_application_file_path(application, name)
+            encrypted.add(path, [encrypt_bytes(data, key_file)])
+    return encrypted
 
 
 def get_application_file_path(application: Application, name: str) -> str:

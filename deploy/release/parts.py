@@ -3,20 +3,20 @@
 from collections.abc import Iterable, Mapping
 
 from agent.installer.parts import PART_BYTES, format_part_name, get_whole_name, is_part
+from deploy.util.spooled_files import SpooledFiles
 
 
-def cut_into_parts(files: dict[str, bytes]) -> dict[str, list[str]]:
+def cut_into_parts(files: SpooledFiles) -> dict[str, list[str]]:
     """Replace each file that is too large for one download with its parts, and return their names.
 
     Nothing is compressed, because a version must have the same bytes on every computer.
     """
     part_names: dict[str, list[str]] = {}
-    for name in [name for name, content in files.items() if len(content) > PART_BYTES]:
-        content = files.pop(name)
+    for name in [name for name in files if files.extents[name].size_bytes > PART_BYTES]:
         part_names[name] = []
-        for number, start in enumerate(range(0, len(content), PART_BYTES), start=1):
+        for number, part in enumerate(files.extents.pop(name).split(PART_BYTES), start=1):
             part_name = format_part_name(name, number)
-            files[part_name] = content[start : start + PART_BYTES]
+            files.extents[part_name] = part
             part_names[name].append(part_name)
     return part_names
 

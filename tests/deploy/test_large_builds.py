@@ -1,5 +1,6 @@
 """Test how the command packs what a build tool has written, and what it says about it."""
 
+import errno
 import io
 import json
 import os
@@ -8,6 +9,8 @@ import re
 import sqlite3
 import stat
 import subprocess
+import tempfile
+import tracemalloc
 import zipfile
 from contextlib import closing
 from pathlib import Path
@@ -22,6 +25,7 @@ from deploy.display.status import create_progress_display
 from deploy.display.upload import draw_upload_bar
 from deploy.release import service_files
 from deploy.release.application import build_application_files
+from deploy.util.checkout import DEFAULT_NODES_FILE
 from tests.deploy.support.user_data import make_user_data
 from tests.support.builds import LARGE_BYTES, write_tree
 from tests.support.messages import assert_names
@@ -114,6 +118,47 @@ def test_no_file_of_a_version_is_larger_than_older_agents_accept(size_bytes):
     assert max(map(len, files.values())) == 16 * MB
     names = json.loads(files["service.json"])["parts"].get("app.jar", ["app.jar"])
     assert b"".join(files[name] for name in names) == content
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["dist", "dist/app.jar"])
+def test_publish_needs_far_less_memory_than_the_build(run_cli, monkeypatch, tmp_path, source):
+    """The parts have 1 MB here, so that the build can be small."""
+    monkeypatch.setattr("deploy.release.parts.PART_BYTES", MB)
+    monkeypatch.setattr(service_files, "PART_BYTES", MB)
+    monkeypatch.setattr("deploy.util.spooled_files.MAX_MEMORY_BYTES", MB)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    launcher = b"#!/bin/sh\n"  # An executable JAR file begins with a script.
+    write_project(
+        {"dist/app.jar": launcher + bytes(40 * MB)}, {"/opt/app": source}, 'name = "shop"'
+    )
+    assert run_cli("user-data", "node1", "--nodes-info", DEFAULT_NODES_FILE)[0] == 0
+    words = ("publish", "--to", "site")
+    code, _, errors = run_cli(*words)  # This also loads all code.
+    assert code == 0, errors
+    write_tree(Path(), {"dist/app.jar": launcher + bytes(41 * MB)})
+    tracemalloc.start()
+    try:
+        assert run_cli(*words)[0] == 0
+        assert tracemalloc.get_traced_memory()[1] < 25 * MB
+    finally:
+        tracemalloc.stop()
+
+
+def test_large_script_gets_unix_line_endings_to_its_end(monkeypatch):
+    monkeypatch.setattr(service_files, "PART_BYTES", 100)
+    write_project({"run": b"#!/bin/sh\r\n" + b"true\r\n" * 100}, {"/opt/run": "run"})
+    assert build()["run"] == b"#!/bin/sh\n" + b"true\n" * 100
+
+
+def test_full_temporary_directory_is_named(expect_error, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(tempfile.SpooledTemporaryFile, "rollover", fail)
+    create_sparse_file("dist/app.jar", LARGE_BYTES)
+    write_project({})
+    assert_names(expect_error("plan"), tempfile.gettempdir(), "TMPDIR")
 
 
 def test_name_of_a_source_may_end_with_a_dot():

@@ -7,7 +7,7 @@ quorum if a majority signs with the new key before any node deletes the old ones
 import secrets
 import tempfile
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from enum import StrEnum
 from pathlib import Path
@@ -202,14 +202,14 @@ def reencrypt_release_and_files(
     release: Release,
     new_key_file: Path,
     known_key_files: list[Path],
-) -> tuple[Release, dict[str, bytes]]:
+) -> tuple[Release, Mapping[str, bytes]]:
     """Encrypt the release's secret fields and the service's files with a new cluster key.
 
     Return the changed release, and the files to upload by their paths on the release web site.
     Whatever none of the known keys can decrypt is left as it is, with a warning to the operator.
     """
     release, unreadable = reencrypt_release(release, known_key_files, new_key_file)
-    encrypted_files = {}
+    encrypted_files: Mapping[str, bytes] = {}
     if release.application:
         # The public version is a salted hash of the files, including the secrets. Whoever has the
         # old key knows that salt, and could test guessed passwords against later versions. A new
