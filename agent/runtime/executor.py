@@ -50,6 +50,7 @@ from agent.runtime.local_context import (
 )
 from agent.runtime.local_node import LocalNode, load_local_node
 from agent.runtime.peer_client import PeerClient, format_node_url
+from agent.runtime.start_watch import START_WATCH_TASK, begin_start_watch, complete_start_watch
 from agent.runtime.systemd_waits import START_TIMEOUT_REASON, SYSTEMD_WAIT_REASON, SYSTEMD_WAITS
 from agent.service.controller import ServiceController
 from agent.service.start import was_start_accepted
@@ -226,6 +227,8 @@ class EffectExecutor:
         """Perform an effect that starts or stops units of the service. Raises `OSError`."""
         match effect:
             case StartService(term, fence_at):
+                with contain(START_WATCH_TASK):
+                    begin_start_watch(self.paths, term)
                 self.service.start_service(term, fence_at, is_alone=self._are_peers_drained())
             case RetryUnits(units):
                 self.service.retry_units(units)
@@ -368,6 +371,8 @@ class EffectExecutor:
             self._cancel_pending_start()
             return False
         self.write_lease_files(fence_at, probe_expires_at)
+        with contain(START_WATCH_TASK):
+            complete_start_watch(self.paths, self.term)
         if not self.create_probe(fence_at):
             return False
         self._clean_up_after_service_start()

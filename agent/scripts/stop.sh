@@ -21,6 +21,8 @@
 #     stops          The file `starts`, renamed. It exists until the units have stopped.
 #     kills          The names of the units to kill. It is written before `starts` (agent/service/kill_list.py).
 #     groups         The cgroups in which the units ran at the agent's last query, one per line.
+#     suspects       Three lines about what the start has left outside those cgroups (agent/runtime/start_watch.py): the
+#                    time until which new groups count, the names that never count, and the cgroups found so far.
 #     planned        The last term that ended in a planned move, and the stop timeout that replaces the one in `stops`.
 #     leaving        Exists during a shutdown (handover.service).
 #     frozen         The term whose probe could not be removed because the file system was frozen.
@@ -52,6 +54,7 @@ keeper_result=${SERVICE_RESULT-}
 kill_delay_cs=50 # A killed process may take this long to disappear.
 cleanup_cs=300   # After the kill, the units' ExecStopPost= commands may start for this long.
 command_permit=/run/systemd/generator/commands-of-cluster.env
+transient_dir=/run/systemd/transient
 
 if [ "$keeper_result" = success ]; then
     exit 0
@@ -66,6 +69,7 @@ read_clock() {
 # Keep the names that were read before, if somebody has removed the file.
 read_kill_list() {
     read -r names_to_kill < kills
+    { read -r watch_until_cs && read -r spared_names && read -r recorded_suspects; } < suspects
 }
 
 read_recorded_cgroups() {
@@ -75,8 +79,47 @@ read_recorded_cgroups() {
     done < groups
 }
 
+# Usage: is_escaping DIRECTORY
+# Succeed if this cgroup of a transient unit or a container has appeared during a start that is still unfinished, and
+# shows no other owner. The agent may have hung before it saw the cgroup. agent/runtime/outside_groups.py explains the
+# rules.
+is_escaping() {
+    [ "$now_cs" -lt "${watch_until_cs:-0}" ] || return
+    case " $spared_names " in *" $name "*) return 1 ;; esac
+    case $1 in */active.slice/* | */user.slice/* | */azure.slice/* | */snap.*.hook.* | */Microsoft.*) return 1 ;; esac
+    for trigger in timer path socket; do
+        [ ! -e "$transient_dir/${name%.*}.$trigger" ] || return
+    done
+    while read -r line; do
+        case $line in Description=Cluster*) return 1 ;; esac
+    done < "$transient_dir/$name"
+    read -r no_login < /proc/1/loginuid
+    while read -r pid; do
+        login=
+        read -r login < "/proc/$pid/loginuid"
+        [ -z "$login" ] || [ "$login" = "${no_login-}" ] || return
+        read -r program < "/proc/$pid/comm" || continue
+        case $program in apt | apt-get | aptitude | dpkg | unattended-upgr | needrestart | aardvark-dns) return 1 ;; esac
+    done < "$1/cgroup.procs"
+    [ -d "$1" ]
+}
+
+# Docker and Podman create these cgroups if they are told not to ask systemd for a scope.
+add_escaping_containers() {
+    set +f
+    set -- /sys/fs/cgroup/docker/*/ /sys/fs/cgroup/libpod_parent/libpod-*/
+    set -f
+    for directory; do
+        directory=${directory%/}
+        name=${directory##*/}
+        if is_escaping "$directory"; then
+            suspects="$suspects ${directory#/sys/fs/cgroup/}"
+        fi
+    done
+}
+
 # Usage: add_cgroups_in_slice DIRECTORY
-# Add the cgroup of each listed unit that is in this slice or in one below it.
+# Add the cgroup of each listed or escaping unit that is in this slice or in one below it.
 add_cgroups_in_slice() {
     set +f
     set -- "$1"/*.*/
@@ -90,6 +133,11 @@ add_cgroups_in_slice() {
             *)
                 case " ${names_to_kill-} " in
                     *" $name "* | *" ${name%%@*}@.${name##*.} "*) cgroups="$cgroups ${directory#/sys/fs/cgroup/}" ;;
+                    *)
+                        if [ -e "$transient_dir/$name" ] && is_escaping "$directory"; then
+                            suspects="$suspects ${directory#/sys/fs/cgroup/}"
+                        fi
+                        ;;
                 esac
                 ;;
         esac
@@ -100,7 +148,11 @@ add_cgroups_in_slice() {
 find_cgroups() {
     cgroups=$recorded_cgroups
     read_kill_list
+    read_clock
+    suspects=${recorded_suspects-}
     add_cgroups_in_slice /sys/fs/cgroup
+    add_escaping_containers
+    cgroups="$cgroups $suspects"
 }
 
 # After a write to cgroup.kill, some kernels also kill each process that systemd later starts in that cgroup, such as
@@ -365,6 +417,19 @@ if [ -n "$running_apaches" ]; then
     timeout 2 systemctl start --no-block $running_apaches
 fi
 
+# The service has had its chance to stop what it started outside its cgroups. A kill alone would not keep systemd from
+# restarting such a unit.
+find_cgroups
+suspect_units=
+for cgroup in $suspects; do
+    name=${cgroup##*/}
+    case $name in *.scope | *.service) suspect_units="$suspect_units ${name#_}" ;; esac
+done
+if [ -n "$suspect_units" ] && [ -e stops ]; then
+    units="$units $suspect_units"
+    timeout 3 systemctl stop $suspect_units
+fi
+
 # If systemd was hung, it has to receive the stop request before it restarts any of the killed units.
 attempts_left=4
 while [ "$attempts_left" -gt 0 ]; do
@@ -404,6 +469,6 @@ if [ -n "$still_running" ]; then
     exit 0 # The EXIT trap kills once more, and `stops` tells the agent that the stop has not finished.
 fi
 if [ -e stops ]; then
-    rm -f kills lease stops
+    rm -f kills suspects lease stops
 fi
 exit_without_fencing
