@@ -1,6 +1,6 @@
 """The agent runs on every node and decides whether that node is active.
 
-A release bundles the modules of this package into one file, `loader.py`. Unlike a namespace
+A release packs the modules of this package into one file, `loader.py`. Unlike a namespace
 package, a package with an `__init__.py` is not shadowed by an `agent` module later on `sys.path`.
 """
 

@@ -6,7 +6,7 @@ it but keeps the reservation, because a frozen node may resume at any time and i
 must still be refused. active-disk.service runs these three commands, and the agent runs `refresh`.
 The other commands are for the operator and for the setup script.
 
-This module is bundled with its imports into a file of its own, so the agent can be replaced
+This module is packed with its imports into a file of its own, so the agent can be replaced
 meanwhile.
 """
 

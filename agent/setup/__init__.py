@@ -1,4 +1,4 @@
 """The program that setup.service runs to install a version of the operator's service.
 
-A release bundles these modules into `/etc/bootstrap/setup.py`.
+The agent packs these modules into `/etc/bootstrap/setup.py`.
 """

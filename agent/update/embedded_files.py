@@ -4,6 +4,7 @@ The keys are file names, with the prefix `systemd/` for units. On a node, the te
 packed program, and elsewhere from the checkout.
 """
 
+import importlib
 from pathlib import Path
 
 NODE_PROGRAMS = {
@@ -77,7 +78,7 @@ PACKED_SOURCES: dict[str, str] = getattr(globals().get("__loader__"), "files", {
 
 def get_source_path(path: str, checkout: Path | None) -> Path:
     """Return where a file is in a checkout, by default in the one that contains this module."""
-    return (checkout or Path(__file__).parents[2]) / path
+    return (checkout or Path(__file__).resolve().parents[2]) / path
 
 
 def has_source(path: str, checkout: Path | None = None) -> bool:
@@ -92,7 +93,13 @@ def read_source(path: str, checkout: Path | None = None) -> str:
     return get_source_path(path, checkout).read_text(encoding="utf-8")
 
 
+def import_packed_modules() -> None:
+    """Import every module of the packed program, including those of the node's other programs."""
+    for path in PACKED_SOURCES:
+        if path.endswith(".py") and path not in AGENT_FILES:
+            stem = path.removesuffix(".py").removesuffix("/__init__")
+            importlib.import_module(stem.replace("/", "."))
+
+
 EMBEDDED_FILES = {Path(path).name: read_source(path) for path in AGENT_FILES}
 EMBEDDED_FILES |= {path: read_source(path) for path in SYSTEMD_FILES}
-# Until loader.py is packed, the bundler replaces these texts.
-EMBEDDED_FILES |= {name: read_source(path) for name, path in NODE_PROGRAMS.items()}

@@ -19,7 +19,7 @@ import time
 from contextlib import suppress
 from http.client import HTTPException
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.request import ProxyHandler, Request, build_opener
 
 CONFIG_DIR = Path("/etc/bootstrap")
@@ -140,12 +140,10 @@ def record_scheduled_events_delay(results: dict[str, Any]) -> None:
 
 def record_disk_state(results: dict[str, Any]) -> None:
     """Record the shared disk's reservation key, and try a write if another node holds it."""
-    if TYPE_CHECKING:
-        from agent.disk import device as disk  # noqa: PLC0415
-        from agent.disk import reservation  # noqa: PLC0415
-    else:
-        # On a node, both modules are bundled into disk.py.
-        disk = reservation = importlib.import_module("disk")
+    importlib.import_module("disk")  # The node's disk.py makes the modules in it importable.
+    from agent.disk import device as disk  # noqa: PLC0415
+    from agent.disk import reservation  # noqa: PLC0415
+
     disk.DEVICE_WAIT_SECONDS = 1  # Do not wait long for the disk, since this check is repeated.
     try:
         results["disk"] = device = disk.wait_for_device()

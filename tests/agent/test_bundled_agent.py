@@ -1,33 +1,46 @@
 """Tests for the agent as a single file."""
 
-import ast
+import json
 import subprocess
 import sys
 
 import pytest
 
-from tests.agent.support.loader import SOURCE
+from agent.update.render_files import render_node_files
+from tests.agent.support.agent_source import SOURCE, insert_after_definition
 
 
 @pytest.mark.slow
 def test_agent_runs_from_source_text_without_file_path(open_node):
     world = open_node(period=20, real_clock=True)
     run_it = f"exec(open({str(world.paths.agent_file)!r}).read())"
+    # As at Python's prompt, there is no `__file__`.
     result = subprocess.run(
-        [sys.executable, "-"], input=run_it, capture_output=True, text=True, check=True
+        [sys.executable, "-c", run_it], capture_output=True, text=True, check=True
     )
     assert result.stdout == f"{world.format_role_line()}\n"
     assert result.stderr == ""
     assert world.is_active
 
 
-def test_agent_imports_only_standard_library_and_requests():
-    tree = ast.parse(SOURCE)
-    names = set()
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            names |= {alias.name.partition(".")[0] for alias in node.names}
-        elif isinstance(node, ast.ImportFrom):
-            names.add((node.module or "").partition(".")[0])
-    of_checkout = {"agent"}  # The bundle imports this only to detect a checkout.
-    assert names - sys.stdlib_module_names - of_checkout == {"requests", "urllib3"}
+@pytest.mark.slow
+def test_self_check_fails_if_a_module_of_another_program_does_not_load(world):
+    def run_self_check(source):
+        world.paths.agent_file.write_text(world.localize_agent(source))
+        command = [sys.executable, "-B", world.paths.agent_file, "--self-check"]
+        return subprocess.run(command, capture_output=True, text=True, check=False)
+
+    assert run_self_check(SOURCE).returncode == 0
+    result = run_self_check(insert_after_definition(SOURCE, "NvmeDisk", "raise KeyError('here')"))
+    assert result.returncode == 1
+    assert "KeyError: 'here'" in result.stderr
+
+
+@pytest.mark.slow
+def test_built_agent_installs_the_same_files_as_its_modules(world):
+    code = """import json, loader
+from agent.update.render_files import render_node_files
+print(json.dumps(render_node_files(20, 8080, "http://site", ["node1"])))"""
+    command = [sys.executable, "-B", "-c", code]
+    output = subprocess.check_output(command, cwd=world.paths.config_dir)
+    assert json.loads(output) == render_node_files(20, 8080, "http://site", ["node1"])

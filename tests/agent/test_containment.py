@@ -81,7 +81,7 @@ def test_broken_status_page_still_shows_role_and_warning_but_no_secret(world):
 @pytest.mark.slow
 def test_undeclared_status_key_of_a_feature_does_not_cost_the_role(world):
     code = 'Feature.after_cycle = lambda *_: {"undeclared": 1}'
-    agent = insert_after_definition(world.localize_agent(SOURCE), "build_status_page", code)
+    agent = insert_after_definition(world.localize_agent(SOURCE), "Feature", code)
     world.paths.agent_file.write_text(agent)
     world.start_as_active()
     run_periods(world, 2)

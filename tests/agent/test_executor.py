@@ -4,13 +4,18 @@ The simulator replaces this code with a model. So each check here also runs agai
 that it names, and must fail for them.
 """
 
-import ast
-import functools
 import time
 
 import pytest
 
 from tests.agent.support import loader
+from tests.agent.support.patch_agent import AGENT_GLOBALS, IMPORTED_AGENT, patch_agent
+from tests.protocol.simulator.agents import (
+    compile_statements,
+    find_missing_globals,
+    mutate_modules,
+    parse_agent,
+)
 from tests.protocol.support.mutations import EXECUTOR
 
 TERM = 7
@@ -201,18 +206,17 @@ def demotion_revokes_lease_and_both_probe_files(node):
     assert not node.paths.staged_probe.exists()
 
 
-@functools.cache
-def parse_agent():
-    return ast.parse(loader.SOURCE).body
-
-
 def apply_mutation(mutation, monkeypatch):
-    """Replace the one definition in the loaded agent that the mutation changes."""
+    """Replace the one definition in the imported agent that the mutation changes."""
     name = mutation.scope.partition(".")[0]
-    statements = mutation.apply(parse_agent())
-    changed = [new for old, new in zip(parse_agent(), statements, strict=True) if new is not old]
-    monkeypatch.setattr(loader, name, getattr(loader, name))  # This restores it after the test.
-    exec(compile(ast.Module(changed, []), "loader.py", "exec"), vars(loader))  # noqa: S102
+    ((path, statements),) = mutate_modules(mutation).items()
+    changed = [statement for statement in statements if statement not in parse_agent()]
+    namespace = AGENT_GLOBALS[path]
+    for missing, value in find_missing_globals([mutation], namespace, IMPORTED_AGENT).items():
+        monkeypatch.setitem(namespace, missing, value)
+    defined = {}
+    exec(compile_statements(changed, path), namespace, defined)  # noqa: S102 - our own file
+    patch_agent(monkeypatch, **{name: defined[name]})
 
 
 @pytest.mark.parametrize("check", CHECKS)

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from agent.update.embedded_files import AGENT_FILES, SYSTEMD_FILES
+from agent.update.packing import pack_program
 from deploy.cluster.settings import load_settings
 from deploy.operations.project import init
 from deploy.release.application import build_application_files
-from deploy.release.bundle import render_embedded_files
 from deploy.util.checkout import CHECKOUT_DIR
 
 APPLE_DOUBLE = b"\x00\x05\x16\x07\x00\x02\x00\x00Mac OS X        \x00\x02\xb0"
@@ -128,11 +128,11 @@ def test_litter_in_an_example_is_not_copied(tmp_path, monkeypatch):
 def test_stray_file_in_the_checkout_is_no_part_of_the_agent(project):
     for name in ("agent", "systemd"):
         shutil.copytree(CHECKOUT_DIR / name, name, ignore=shutil.ignore_patterns("__pycache__"))
-    before = render_embedded_files(project)
+    before = pack_program("agent/loader.py", project)
     strays = {"loader copy.service": b"x", "try.sh": b"x", "port.py": b"x", "notes.html": b"x"}
     for directory in ("systemd", "agent/templates", "agent/util"):
         write_files(directory, LITTER | strays)
-    assert render_embedded_files(project) == before
+    assert pack_program("agent/loader.py", project) == before
 
 
 @needs_git

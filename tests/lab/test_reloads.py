@@ -38,7 +38,7 @@ def assert_periodic_timers_ignore_reloads(cluster):
 
 def assert_rollback_ignores_reloads(cluster):
     """The agent exits with 2, which is no crash, so only the end of the trial rolls it back."""
-    exits = "if not sys.argv[1:]:\n    sys.exit(2)\n\n\nclass ConfigError("
+    exits = "import sys\nif not sys.argv[1:]:\n    sys.exit(2)\n\n\nclass ConfigError("
     publish_agent(replace_once(AGENT.decode(), "class ConfigError(", exits).encode())
     directory = cluster.get_root(NODE) / "etc/bootstrap"
     cluster.wait_for("the trial", (directory / "undo/ready").exists, UPGRADE_TIMEOUT_SECONDS)

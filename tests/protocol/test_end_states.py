@@ -21,8 +21,6 @@ def copy_checkout(directory, original, replacement):
     """Copy the agent and the simulator, and replace a text in the agent."""
     for name in ("agent", "systemd", "tests/protocol", "tests/support"):
         shutil.copytree(CHECKOUT / name, directory / name)
-    (directory / "deploy/release").mkdir(parents=True)
-    shutil.copy(CHECKOUT / "deploy/release/bundle.py", directory / "deploy/release")
     sources = {path: path.read_text() for path in (directory / "agent").glob("**/*.py")}
     assert any(original in source for source in sources.values())
     for path, source in sources.items():

@@ -1,14 +1,13 @@
 """Check that all mutations apply to the agent, and that a mismatch is an error."""
 
 import ast
-from types import ModuleType
 
 import pytest
 
-from tests.protocol.simulator.agents import compile_statement, load_agent, parse_agent
+from tests.protocol.simulator.agents import compile_statements, load_agent, parse_agent
 from tests.protocol.support import mutations
 from tests.protocol.support.mutator import Mutation, MutationError
-from tests.support.patching import ExistingGlobals
+from tests.support.agent_modules import AgentModules
 
 pytestmark = pytest.mark.quick
 
@@ -21,10 +20,11 @@ def test_every_injected_bug_still_matches_agent_source_code():
         if name.isupper():
             entries += value.values() if isinstance(value, dict) else [value]
     assert len(entries) > 120
+    statements = list(parse_agent())
     for mutation in entries:
-        pairs = zip(parse_agent(), mutation.apply(parse_agent()), strict=True)
+        pairs = zip(statements, mutation.apply(statements), strict=True)
         ((before, after),) = [(old, new) for old, new in pairs if old is not new]
-        compile_statement(after)
+        compile_statements([after], parse_agent()[before])
         assert (ast.dump(before) == ast.dump(after)) == (mutation is mutations.CONTROL), mutation
 
 
@@ -46,6 +46,13 @@ def test_bug_injection_fails_unless_its_pattern_matches_exactly_once(scope, orig
         Mutation(scope, original, "0", name="example").apply(ast.parse(SOURCE).body)
 
 
-def test_monkeypatching_undefined_global_raises_error():
-    with pytest.raises(AttributeError, match="no global 'missing'"):
-        ExistingGlobals(ModuleType("example")).missing = 1
+def test_patch_reaches_every_module_that_has_the_name():
+    modules = [{"limit": 1}, {"limit": 1}, {}]
+    AgentModules(modules).limit = 2
+    assert modules == [{"limit": 2}, {"limit": 2}, {}]
+
+
+@pytest.mark.parametrize("modules", [[{}], [{"limit": 1}, {"limit": 3}]])
+def test_patch_of_an_undefined_or_ambiguous_name_raises_error(modules):
+    with pytest.raises(AttributeError, match="no global 'limit'"):
+        AgentModules(modules).limit = 2

@@ -215,7 +215,7 @@ def test_download_follows_redirect_without_reading_its_body(boot):
 
 RELEASE = "/bootstrap/release.json"
 SIGN_IN = "<!doctype html><h1>Sign in</h1>"
-TRUNCATED_AGENT = SOURCE[: SOURCE.index("\ndef main(")]
+TRUNCATED_AGENT = SOURCE[: SOURCE.rindex("IMPORTER[")]
 CHECKSUM_ERROR = "loader.py does not match the signed release"
 
 

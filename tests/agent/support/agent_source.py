@@ -1,20 +1,14 @@
-"""Change the text of the bundled agent, but not that of the programs that it embeds.
-
-Those programs contain copies of some of the agent's modules.
-"""
+"""The text of loader.py as nodes get it, and ways to change that text."""
 
 import re
 
-from tests.agent.support import loader
+from agent.update.packing import pack_program
 
-EMBEDDED_PROGRAMS = ("disk.py", "setup.py")
+SOURCE = pack_program("agent/loader.py")
 
 
 def find_once(source, pattern):
-    """Return the start and the end of the pattern's only match outside the embedded programs."""
-    for name in EMBEDDED_PROGRAMS:
-        program = loader.EMBEDDED_FILES[name]
-        source = source.replace(program, " " * len(program))
+    """Return the start and the end of the pattern's only match."""
     spans = [match.span() for match in re.finditer(pattern, source, re.MULTILINE | re.DOTALL)]
     assert len(spans) == 1, f"the agent contains {pattern!r} {len(spans)} times"
     return spans[0]
@@ -27,9 +21,10 @@ def replace_once(source, original, replacement):
 
 
 def insert_after_definition(source, name, code):
-    """Return `source` with `code` after the top-level function or class `name`.
+    """Return `source` with `code` after the top-level function or class `name`, in its module.
 
     `code` can redefine `name`, so a test can change the agent without quoting any function body.
+    It can use `os`, `sys` and `time`, and must import what else that module lacks.
     """
-    _, end = find_once(source, rf"^(?:def|class) {name}\b.*?\n\n\n(?=\S)")
-    return f"{source[:end]}{code}\n\n\n{source[end:]}"
+    _, end = find_once(source, rf"^(?:def|class) {name}\b.*?(?:\n\n\n(?=\S)|\n(?=''',$))")
+    return f"{source[:end]}import os, sys, time\n{code}\n\n\n{source[end:]}"

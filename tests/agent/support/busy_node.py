@@ -1,7 +1,7 @@
 """An active node that uses every feature, whose agent runs in the test's own process.
 
 A pass takes a few hundredths of a second this way, so that a test can try hundreds of faults. The
-agent is a copy of the bundle in which any function can be made to raise. Its background tasks run
+agent is a copy of the modules in which any function can be made to raise. Its background tasks run
 at once instead of in threads, and its requests need no socket.
 """
 
@@ -12,9 +12,7 @@ import hashlib
 import io
 import logging
 import os
-import re
 import time
-import types
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -27,6 +25,7 @@ from tests.agent.support import loader
 from tests.agent.support.fake_systemd import write_program
 from tests.agent.support.notifications import OK, WEBHOOK_HOST
 from tests.agent.support.world import open_world
+from tests.support.agent_modules import CHECKOUT, AgentModules, load_agent_copy
 from tests.support.http_server import CLOSES, NOT_FOUND, RecordedRequest
 
 APPLICATION_VERSION = "1 0a0a0a0a"
@@ -37,25 +36,20 @@ class InjectedError(ArithmeticError):
     """An error that no part of the agent expects."""
 
 
-def instrument(source):
-    """Compile the agent so that each function first calls `on_call` with its module and name."""
-    headings = {
-        number: match[1]
-        for number, line in enumerate(source.split("\n"), 1)
-        if (match := re.fullmatch(r"# -+ agent/(\S+)", line))
-    }
-    tree = ast.parse(source)
+def instrument(path):
+    """Compile a module so that each function first calls `on_call` with its module and name."""
+    module = path.removeprefix("agent/")
+    tree = ast.parse((CHECKOUT / path).read_text())
     for definition in tree.body:
         is_class = isinstance(definition, ast.ClassDef)
         for function in definition.body if is_class else [definition]:
             if isinstance(function, ast.FunctionDef):
-                module = headings[max(line for line in headings if line < function.lineno)]
                 name = f"{definition.name}.{function.name}" if is_class else function.name
                 (call,) = ast.parse(f"on_call({f'{module}:{name}'!r})").body
                 for node in ast.walk(call):
                     ast.copy_location(node, function)
                 function.body.insert(0, call)
-    return compile(tree, "loader.py", "exec")
+    return compile(tree, CHECKOUT / path, "exec")
 
 
 def send_without_socket(cloud, request, **_):
@@ -100,10 +94,10 @@ class BusyNode:
             raise InjectedError
 
     def _load_agent(self):
-        agent = self.agent = types.ModuleType("loader")
-        agent.on_call = self._on_call
-        agent.__name__ = loader.__name__  # Dataclasses look their module up.
-        exec(instrument(self.paths.agent_file.read_text()), vars(agent))  # noqa: S102 - our file
+        modules = load_agent_copy(instrument, on_call=self._on_call)
+        agent = self.agent = AgentModules(list(modules.values()))
+        agent.Paths.__init__.__defaults__ = (str(self.world.root),)
+        agent.METADATA_URL = self.world.metadata_url
         agent.time = loader.time
         agent.run_systemd_command = self.world.systemd.execute
         run_command = agent.run_command

@@ -16,8 +16,6 @@ from types import SimpleNamespace
 
 import requests
 
-from tests.support.patching import ExistingGlobals
-
 LONG = 1000  # Anything that takes this many real seconds is considered hung.
 REAL_SEND = requests.adapters.HTTPAdapter.send
 
@@ -146,8 +144,7 @@ def install_clock(agent, clock):
     """Make `agent` use `clock`. This can't be undone, so call it only in a run's process."""
     clock.counted_cpu_time = clock.read_cpu_time()
     requests.adapters.HTTPAdapter.send = make_send_method(clock)
-    patched = ExistingGlobals(agent)
-    patched.time = clock
-    patched.run_command = without_timeout(agent.run_command)
-    patched.decrypt_bytes = without_timeout(agent.decrypt_bytes)
-    patched.queue = SimpleNamespace(SimpleQueue=make_queue_class(clock), Empty=queue.Empty)
+    agent.time = clock
+    agent.run_command = without_timeout(agent.run_command)
+    agent.decrypt_bytes = without_timeout(agent.decrypt_bytes)
+    agent.queue = SimpleNamespace(SimpleQueue=make_queue_class(clock), Empty=queue.Empty)

@@ -1,6 +1,9 @@
-"""The bundled agent, as a module. Tests use it because nodes run exactly this one file."""
+"""Import the agent's modules instead, and use `patch_agent`. This module is about to go."""
 
-from tests.agent.support.compiled_agent import compile_agent
+import sys
 
-SOURCE, CODE = compile_agent()
-exec(CODE)  # noqa: S102 - our own file
+from tests.agent.support.agent_source import SOURCE
+from tests.agent.support.patch_agent import IMPORTED_AGENT
+
+vars(IMPORTED_AGENT).update(SOURCE=SOURCE)
+sys.modules[__name__] = IMPORTED_AGENT

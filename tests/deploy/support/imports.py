@@ -1,16 +1,17 @@
 """Find the imports and definitions in Python source."""
 
 import ast
+import functools
 from pathlib import Path
-
-from deploy.release.bundle import parse_source
 
 CHECKOUT = Path(__file__).parents[3]
 IMPORTING_NODES = {ast.Import, ast.ImportFrom, ast.Call}
 
+parse_source = functools.cache(ast.parse)
+
 
 def parse_file(path):
-    """Return a module's syntax tree. It is shared with the bundler, so do not change it."""
+    """Return a module's syntax tree. It is cached, so do not change it."""
     return parse_source(path.read_text(encoding="utf-8"))
 
 

@@ -39,35 +39,53 @@ echo "$1 ended $(date +%s.%N)" >> /run/work.log
 AGENT_FUNCTIONS = (
     f"MARGIN_SECONDS = {FAILBACK_MARGIN_SECONDS}"
     + """
-loader.MIN_LOST_RUN_WARNING_SECONDS = 0
+from agent.features.missed_jobs import update_job_schedule
+from agent.protocol.job_schedule import JobSchedule
+from agent.protocol.rank import Rank, Tier
+from agent.rules.cycle import choose_trigger_effect
+from agent.rules.job_tracking import track_jobs
+from agent.rules.job_wait import update_job_wait
+from agent.rules.observation import CycleView, Observation
+from agent.service.controller import StatusQueryResult
+from agent.service.query import refresh_service_status
+
+def patch_agent(**replacements):
+    modules = [vars(module) for name, module in sys.modules.items() if name.startswith("agent.")]
+    for name, value in replacements.items():
+        owners = [module for module in modules if name in module]
+        assert owners, name
+        for module in owners:
+            module[name] = value
+
+patch_agent(MIN_LOST_RUN_WARNING_SECONDS=0)
 # The election repeats a call that a busy systemd leaves unanswered, but these functions do not.
-loader.SYSTEMD_QUERY_TIMEOUT_SECONDS = loader.SYSTEMD_COMMAND_TIMEOUT_SECONDS = 60
-schedule = loader.JobSchedule()
+patch_agent(SYSTEMD_QUERY_TIMEOUT_SECONDS=60, SYSTEMD_COMMAND_TIMEOUT_SECONDS=60)
+schedule = JobSchedule()
 job_wait = None
 
 def observe_jobs(term, move):
     '''Apply the rules for jobs as a serving node does. `move` is "failback", "request" or "".'''
     global schedule, job_wait
     executor = make_executor()
-    loader.compute_gap_seconds = lambda *_: MARGIN_SECONDS
+    patch_agent(compute_gap_seconds=lambda *_: MARGIN_SECONDS)
     controller = executor.service
-    service = loader.refresh_service_status(paths, controller.units)
-    controller.last_query_result = loader.StatusQueryResult(0, service)
-    observation = loader.Observation(time.monotonic(), time.time(), True, service=service)
-    rank = loader.Rank(loader.Tier.NORMAL, 0, 1)
+    service = refresh_service_status(paths, controller.units)
+    controller.last_query_result = StatusQueryResult(0, service)
+    observation = Observation(time.monotonic(), time.time(), True, service=service)
+    rank = Rank(Tier.NORMAL, 0, 1)
     state = SimpleNamespace(role="serving", has_role=True, term=term, rank=rank, job_wait=job_wait)
     local_service = executor.context.service._replace(job_schedule=schedule)
     context = executor.context._replace(service=local_service)
-    context = loader.track_jobs(context, state, observation)
-    tier = loader.Tier.NORMAL if move == "failback" else loader.Tier.PREFERRED
-    view = loader.CycleView(observation, {"node2": SimpleNamespace(rank=loader.Rank(tier, 0, 0))})
-    job_wait = loader.update_job_wait(
+    context = track_jobs(context, state, observation)
+    tier = Tier.NORMAL if move == "failback" else Tier.PREFERRED
+    view = CycleView(observation, {"node2": SimpleNamespace(rank=Rank(tier, 0, 0))})
+    job_wait = update_job_wait(
         context, state, view, successor=move and "node2", has_outage=False
     )
-    if effect := loader.choose_trigger_effect(job_wait, service):
+    if effect := choose_trigger_effect(job_wait, service):
         executor.execute(effect)
-    result = SimpleNamespace(state=state, context=context, view=loader.CycleView(observation))
-    schedule, found = loader.update_job_schedule(result)
+    result = SimpleNamespace(state=state, context=context, view=CycleView(observation))
+    schedule, found = update_job_schedule(result)
     idle = [each for each in service.warnings if each.code == "timer_never_due"]
     return {
         "state": service.state,

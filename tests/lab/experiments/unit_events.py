@@ -56,45 +56,61 @@ AGENT_SCRIPT = """
 import json, sys, time
 from types import SimpleNamespace
 sys.path.insert(0, "/etc/bootstrap")
-import loader
-paths = loader.Paths()
+import loader  # This makes the modules in it importable.
+from agent.config.identity import Identity
+from agent.fitness.service_readiness import ServiceReadinessFeature
+from agent.runtime.effective_settings import load_effective_settings
+from agent.runtime.executor import create_executor
+from agent.runtime.feature_runner import collect_node_facts
+from agent.runtime.keeper import demote_node
+from agent.service.dependencies import find_managed_units
+from agent.service.evaluate import evaluate_service
+from agent.service.query import query_units, refresh_service_status
+from agent.service.records import known_units, read_service_record
+from agent.service.systemd import ACTIVE_TARGET
+from agent.service.unit_state import classify_unit
+from agent.util.background import BackgroundTasks
+from agent.util.clocks import read_raw_clock
+from agent.util.paths import Paths
+from agent.util.systemd_queue import SYSTEMD_QUEUE
+paths = Paths()
 
 def make_executor():
-    settings = loader.load_effective_settings(paths, None)
-    return loader.create_executor(loader.Identity("node1", ""), settings, None, paths)[0]
+    settings = load_effective_settings(paths, None)
+    return create_executor(Identity("node1", ""), settings, None, paths)[0]
 
 def run_cycle(role):
     executor = make_executor()
-    known = loader.known_units(paths) or (loader.ACTIVE_TARGET,)
-    units = loader.query_units(known, start_allowed=paths.start_allowed_flag.exists())
-    record = loader.read_service_record(paths)
-    service = loader.evaluate_service(units, record)
-    facts = loader.collect_node_facts(executor)
-    readiness = loader.ServiceReadinessFeature(facts, loader.BackgroundTasks(), 0.0)
+    known = known_units(paths) or (ACTIVE_TARGET,)
+    units = query_units(known, start_allowed=paths.start_allowed_flag.exists())
+    record = read_service_record(paths)
+    service = evaluate_service(units, record)
+    facts = collect_node_facts(executor)
+    readiness = ServiceReadinessFeature(facts, BackgroundTasks(), 0.0)
     readiness.unguarded_reason = None
     readiness.save_managed_units(service.managed_units)
     readiness.reloader.result(20)
     outcome = SimpleNamespace(context=executor.context, state=SimpleNamespace(has_role=bool(role)))
     outcome.view = SimpleNamespace(observation=SimpleNamespace(service=service))
     readiness.save_manually_stopped_units(outcome)
-    own = [name for name in loader.find_managed_units(units) if name in units]
-    states = {name: loader.classify_unit(units[name], units, record).name for name in own}
+    own = [name for name in find_managed_units(units) if name in units]
+    states = {name: classify_unit(units[name], units, record).name for name in own}
     aliases = {"TRANSITIONING": "changing", "EXITED": "ended"}
     return {name: aliases.get(state, state.lower()) for name, state in states.items()}
 
 def start(term):
     service = make_executor().service
-    service.status = loader.refresh_service_status(paths, service.units)
-    service.start_service(term, loader.read_raw_clock() + 60)
-    loader.SYSTEMD_QUEUE.advance(60)
+    service.status = refresh_service_status(paths, service.units)
+    service.start_service(term, read_raw_clock() + 60)
+    SYSTEMD_QUEUE.advance(60)
 
 def serve():
     service = make_executor().service
-    service.status = loader.refresh_service_status(paths, service.units)
+    service.status = refresh_service_status(paths, service.units)
     service.release_inhibited_units()
 
 def demote():
-    loader.demote_node(paths)
+    demote_node(paths)
     while paths.start_allowed_flag.exists() or paths.stopping_flag.exists():
         time.sleep(0.05)
 """

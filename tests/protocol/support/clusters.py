@@ -11,7 +11,6 @@ from tests.protocol.simulator.agents import load_agent
 from tests.protocol.simulator.conditions import Conditions
 from tests.protocol.simulator.simulation import Simulation
 from tests.protocol.simulator.units import SHOP_UNITS
-from tests.support.patching import ExistingGlobals
 
 AGENT = load_agent()
 # Neither of these has slow or lost requests.
@@ -43,10 +42,9 @@ def patch_clock_and_systemd(monkeypatch, simulation, agents=(AGENT,)):
     """Make these agents use the clock and systemd of the node that is being simulated."""
     clock = SimpleNamespace(**vars(time) | {"time": simulation.wall_seconds})
     for agent in agents:
-        patched = ExistingGlobals(agent, monkeypatch)
-        patched.time = clock
+        monkeypatch.setattr(agent, "time", clock)
         if agent is AGENT:
-            patched.run_systemd_command = simulation.ask_systemd
+            monkeypatch.setattr(agent, "run_systemd_command", simulation.ask_systemd)
         else:  # An earlier release keeps its names.
             monkeypatch.setattr(agent, "ask_systemd", simulation.ask_systemd)
 
