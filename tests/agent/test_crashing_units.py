@@ -19,6 +19,8 @@ from agent.service.records import ServiceRecord
 from agent.service.status import UnsteadyUnit
 from agent.service.systemd import ACTIVE_ENTER, ACTIVE_TARGET, STOP_UNIT, Unit
 from tests.agent.support.fake_systemd import write_program
+from tests.agent.support.node_warnings import read_warnings
+from tests.agent.test_application_update import adopt_application
 
 WORKER = "worker.service"
 OLD, NEW = "1 0a0a0a0a", "2 0b0b0b0b"
@@ -34,6 +36,17 @@ ENTRIES_BY_LETTER = {
     "r": [STARTED],
     "?": [FAILED],
 }
+
+
+def write_journal(directory, runs, first_second):
+    """Write a journalctl that shows one run of the worker in each second."""
+    lines = [
+        json.dumps(entry | {"INVOCATION_ID": f"run{at}", "__MONOTONIC_TIMESTAMP": f"{at}000000"})
+        for at, letter in enumerate(runs, start=first_second)
+        for entry in ENTRIES_BY_LETTER[letter]
+    ]
+    (directory / "output").write_text("\n".join(lines))
+    write_program(directory / "journalctl", f"cat {directory / 'output'}")
 
 
 @pytest.mark.parametrize(
@@ -53,13 +66,7 @@ ENTRIES_BY_LETTER = {
     ],
 )
 def test_only_five_errors_in_a_row_count(tmp_path, monkeypatch, runs, first_second, is_crashing):
-    lines = [
-        json.dumps(entry | {"INVOCATION_ID": f"run{at}", "__MONOTONIC_TIMESTAMP": f"{at}000000"})
-        for at, letter in enumerate(runs, start=first_second)
-        for entry in ENTRIES_BY_LETTER[letter]
-    ]
-    (tmp_path / "output").write_text("\n".join(lines))
-    write_program(tmp_path / "journalctl", f"cat {tmp_path / 'output'}")
+    write_journal(tmp_path, runs, first_second)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     unit = UnsteadyUnit(WORKER, service_started_at=100, excused_until=130)
     assert crashing_units.is_unit_crashing(unit) == is_crashing
@@ -119,3 +126,25 @@ def test_version_fails_only_for_a_crash_that_it_has_introduced(changes, fails):
     )
     failed = detect_crashing_unit(state, result)
     assert (failed and failed.failed_unit) == (WORKER if fails else None)
+
+
+@pytest.mark.slow
+def test_active_node_warns_until_the_worker_recovers_and_tells_the_next_canary(world):
+    world.join_unit("web.service", "active")
+    world.systemd.units[WORKER] = "activating"
+    world.systemd.properties["web.service"] = {"Wants": WORKER, "ConsistsOf": WORKER}
+    tied = {"PartOf": "web.service", "WantedBy": "web.service"}
+    world.systemd.properties[WORKER] = tied | RESTARTING | {"Result": "exit-code"}
+    write_journal(world.bin_dir, "eeeee", 200)
+    adopt_application(world, f"{'0' * 64}  setup.sh", OLD, installed=True)
+    world.start_as_active()
+    for _ in range(3):
+        world.run()
+    assert world.is_active
+    assert read_warnings(world)["unit_failed"]["unit"] == WORKER
+    assert world.read_marker_for("node2").known_crashes == (f"0a0a0a0a:{WORKER}",)
+
+    write_journal(world.bin_dir, "eeeee0", 200)
+    for _ in range(2):
+        world.run()
+    assert "unit_failed" not in read_warnings(world)

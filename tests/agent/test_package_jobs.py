@@ -10,6 +10,7 @@ import pytest
 
 from agent.installer.cron import convert_cron_file
 from tests.agent.support import loader
+from tests.agent.support.node_warnings import read_warnings
 from tests.support.messages import assert_names
 
 pytestmark = pytest.mark.skipif(not shutil.which("dpkg-query"), reason="needs dpkg")
@@ -128,3 +129,15 @@ def test_package_is_found_in_rotated_log_and_its_cron_file_counts_only_with_cron
     assert list_findings(paths) == ["/etc/cron.d/poller"]
     Path(paths.root, "usr/sbin/cron").unlink()
     assert list_findings(paths) == []
+
+
+@pytest.mark.slow
+def test_status_warns_of_a_job_that_an_installation_has_left_until_it_is_gone(world):
+    write(world.paths, "/usr/sbin/cron")
+    write(world.paths, "/etc/bootstrap/setup.cron", "/etc/cron.d/billing\n")
+    job = write(world.paths, "/etc/cron.d/billing", CRON_LINE)
+    for has_job in (True, False):
+        world.run()
+        world.run()
+        assert ("cron_job_on_every_node" in read_warnings(world)) == has_job
+        job.unlink(missing_ok=True)
