@@ -1,8 +1,16 @@
-"""The description of a service, as the command passes it to the installer."""
+"""The description of a service, as the command passes it to the installer.
+
+It is stored data: a newer installer reads it on a new VM, or when an operator goes back to an
+earlier version of the service.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+REVISION = 1
+"""Raising this makes every user's next `publish` install the service again, and move it."""
+
+# A version's first file has the same name. It is a stub that starts the agent's installer.
 INSTALLER_NAME = "service-installer.py"
 CHECK_PROGRAM_NAME = "service-check.py"
 DESCRIPTION_NAME = "service.json"
@@ -16,6 +24,8 @@ LISTEN_PREFIX = "listen:"
 # With this exit code, the installer has explained its failure in a file in /etc/bootstrap.
 EXIT_EXPLAINED = 78
 PROBLEM_FILE_NAME = "setup.problem"
+# With this one, it has changed nothing, and the stub looks for a newer installer.
+EXIT_TOO_OLD = 79
 
 
 class NodeService(NamedTuple):
@@ -43,3 +53,5 @@ class NodeService(NamedTuple):
     """The parts of each source, archive or setup file that is too large for one download."""
     build_id: str = ""
     """A digest of the operator's files and packages, by which `migrate-once` knows a build."""
+    revision: int = 0
+    """The oldest `REVISION` of an installer that can install this version."""

@@ -10,6 +10,8 @@ from pathlib import Path
 NODE_PROGRAMS = {
     "disk.py": "agent/disk/disk.py",
     "setup.py": "agent/setup/setup.py",
+    "service-installer.py": "agent/installer/installer.py",
+    "service-check.py": "agent/installer/check.py",
 }
 """The entry module of each program that the agent packs and installs in /etc/bootstrap."""
 

@@ -24,6 +24,7 @@ from agent.config.settings import (
     strip_conf_line,
 )
 from agent.config.timing import BASE_TIMING_SETTINGS, timing_settings
+from agent.installer.description import CHECK_PROGRAM_NAME, INSTALLER_NAME
 from agent.protocol.state_store import load_state
 from agent.service.loaded_units import LOADED_UNITS
 from agent.service.query import refresh_service_status
@@ -35,6 +36,7 @@ from agent.update.render_files import (
     DEDICATED_APACHE_DIR,
     GENERATOR_PATH,
     list_node_units,
+    pack_node_programs,
     render_node_files,
 )
 from agent.update.trial import save_rollback_snapshot
@@ -343,6 +345,15 @@ def list_boot_units(settings: AgentSettings) -> list[str]:
     """Return the names of the cluster's units that start at boot."""
     names = list_node_units(settings.cluster_port)
     return [name for name in names if "[Install]" in EMBEDDED_FILES[f"systemd/{name}"]]
+
+
+def unpack_service_programs() -> None:
+    """Write the installer and the check of `[service]` into the current directory.
+
+    The stub of each published version asks for this if the node still has an older agent.
+    """
+    for name in (CHECK_PROGRAM_NAME, INSTALLER_NAME):
+        write_atomic(Path(name), pack_node_programs()[name])
 
 
 def start_installer(paths: Paths) -> None:

@@ -1,7 +1,7 @@
 """Reads and packages the files of the `setup` setting, which install the operator's application.
 
 Every node gets the files and runs the first one once. They are embedded in the cloud-init user data
-if they fit, which those of a `[service]` never do. Otherwise nodes download their encrypted copies
+if they fit and belong to no `[service]`. Otherwise nodes download their encrypted copies
 from the release site.
 """
 

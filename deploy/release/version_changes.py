@@ -34,7 +34,6 @@ from deploy.release.publish import ReleaseSite
 from deploy.release.signing import ENCRYPTION_OVERHEAD_BYTES, run_openssl_enc
 
 SERVICE_KEYS = ("packages", "units", "directories", "local_directories", "check", "silence_seconds")
-PROGRAM_NAMES = (INSTALLER_NAME, CHECK_PROGRAM_NAME)
 MAX_LISTED_FILES = 20
 """A directory with more changes than this is named as a whole."""
 
@@ -87,7 +86,7 @@ class Version:
         """Return the digests of the files in the setting `setup`, by name."""
         others = {SECRET_NAMES_FILE, *self.sources.values()}
         if self.has_service:
-            others.update([DESCRIPTION_NAME, *PROGRAM_NAMES])
+            others.update([DESCRIPTION_NAME, INSTALLER_NAME, CHECK_PROGRAM_NAME])
         return {name: digest for name, digest in self.digests.items() if name not in others}
 
     def list_sources(self) -> dict[str, str]:
@@ -164,9 +163,7 @@ def describe_versions(old: Version, new: Version, service: Service | None) -> It
             yield f"[service] {key}: {format_value(before)} -> {format_value(after)}"
     if old.has_service != new.has_service:
         yield f"[service]: {'added' if new.has_service else 'removed'}"
-    elif new.has_service and any(
-        old.digests.get(name) != new.digests.get(name) for name in PROGRAM_NAMES
-    ):
+    elif old.table.get("revision") != new.table.get("revision"):
         yield "[service]: installed again, because active-passive has a different installer"
     yield from describe_entries("file ", old.list_setup_files(), new.list_setup_files())
     yield from describe_sources(old, new, service.files if service else {})

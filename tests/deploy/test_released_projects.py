@@ -1,26 +1,19 @@
 """Check that an upgrade of the command rolls out no new version of an unchanged project.
 
-The installer and the check are part of each version, so these tests fail if their bytes change. A
-release that changes them on purpose must say so in its upgrade notes.
+A release that raises the revision of the description must say so in its upgrade notes.
 """
 
-import hashlib
 import os
+import shutil
 import subprocess
 import sys
 
 import pytest
 
-from deploy.release.application import build_program
-from deploy.release.bundle import CHECK_ENTRY_MODULE, INSTALLER_ENTRY_MODULE
+from tests.agent.support.agent_source import replace_once
 from tests.support.packaging import CHECKOUT
 from tests.support.released import PREVIOUS_RELEASE, extract_release
 
-RELEASED_SHA256 = {
-    INSTALLER_ENTRY_MODULE: "803aed93c353dd9ec493cd48dfd30cbc3ff3369a4c5fff0f8aa08ae6a1a1f351",
-    CHECK_ENTRY_MODULE: "4ff1e7efd3b17333097e74fe3fb6c257b5e8a29515cc1efd59bd77ca0fc1205b",
-}
-"""The hashes of the bundled programs, recorded here so that their test needs no Git history."""
 EXAMPLES = ("billing", "container", "mariadb", "postgresql", "sftp", "shop")
 PRINT_VERSIONS = """
 from pathlib import Path
@@ -42,18 +35,32 @@ def run_python(checkout, directory, *arguments):
     return subprocess.check_output(command, cwd=directory, env=environment, text=True)
 
 
-@pytest.mark.parametrize("entry_module", RELEASED_SHA256)
-def test_bundled_installer_and_check_keep_their_released_bytes(entry_module):
-    sha256 = hashlib.sha256(build_program(entry_module)).hexdigest()
-    assert sha256 == RELEASED_SHA256[entry_module], (
-        f"The code of {entry_module}, or of a module that it imports, has changed. That rolls out a"
-        ' new version of every user\'s service. See "Keep the installer and the check unchanged" in'
-        f" CONTRIBUTING.md. The new hash is {sha256}."
-    )
+@pytest.mark.slow
+def test_changed_installer_makes_a_new_agent_and_only_a_revision_makes_a_new_version(tmp_path):
+    upgraded = tmp_path / "upgraded"
+    for name in ("agent", "deploy", "systemd"):
+        shutil.copytree(CHECKOUT / name, upgraded / name)
+    (tmp_path / "key").write_text("ab" * 32)
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop/cluster.toml").write_text('[service]\nunits = ["shop"]\ncheck = "true"\n')
+    version = run_python(CHECKOUT, tmp_path, "-c", PRINT_VERSIONS)
+    assert version.startswith("shop ")
+
+    for name in ("installer", "check"):
+        with (upgraded / f"agent/installer/{name}.py").open("a") as file:
+            file.write(f"NEW_IN_{name.upper()} = 1\n")
+    agent = run_python(upgraded, tmp_path, "-m", "deploy", "agent")
+    assert "NEW_IN_INSTALLER" in agent
+    assert "NEW_IN_CHECK" in agent
+    assert run_python(upgraded, tmp_path, "-c", PRINT_VERSIONS) == version
+
+    source = upgraded / "agent/installer/description.py"
+    source.write_text(replace_once(source.read_text(), "\nREVISION = ", "\nREVISION = 1 + "))
+    assert run_python(upgraded, tmp_path, "-c", PRINT_VERSIONS) != version
 
 
 @pytest.mark.slow
-@pytest.mark.xfail(strict=True, reason="this release changes the installer and the check")
+@pytest.mark.xfail(strict=True, reason="this release has the first revision")
 def test_projects_from_init_of_the_previous_release_keep_their_versions(tmp_path):
     released = tmp_path / "released"
     extract_release(PREVIOUS_RELEASE, released, "docs/applications")

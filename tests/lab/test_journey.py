@@ -132,11 +132,43 @@ def upgrade(journey):
     change_agent(journey, journey.current, with_service=True)
 
 
+def upgrade_to_changed_installer(journey):
+    """Publish the project with a command whose installer and check differ, as a release would."""
+
+    def read_installations():
+        flags = [root / "etc/bootstrap/setup.done" for root in roots]
+        return journey.list_status_values("application"), [flag.stat().st_mtime for flag in flags]
+
+    roots = list(map(journey.lab.get_root, journey.lab.nodes))
+    before = read_installations()
+    for name in ("installer", "check"):
+        with (journey.current / f"agent/installer/{name}.py").open("a") as file:
+            file.write(f"NEW_IN_{name.upper()} = 1\n")
+    upgrade(journey)
+    assert read_installations() == before, "the service was installed again"
+    for root in roots:
+        assert "NEW_IN_INSTALLER" in (root / "etc/bootstrap/service-installer.py").read_text()
+    active = journey.lab.wait_until_active(*journey.lab.nodes)
+    assert "/etc/bootstrap/service-check.py watch" in journey.lab.shell(active, "ps", "-eww", "-f")
+
+
+def install_again_with_released_agent(journey):
+    """Repeat the installation on a node whose agent has no installer, and let that node serve."""
+    lab = journey.lab
+    journey.wait_for("node1 active", lab.try_fail_back)
+    directory = lab.get_root("node3") / "etc/bootstrap"
+    assert not (directory / "service-installer.py").exists()
+    (directory / "setup.done").unlink()
+    lab.shell("node3", "systemctl", "start", "setup.service")
+    journey.wait_for("the installation", (directory / "setup.done").exists)
+    serve_on(journey, "node3")
+
+
 def downgrade_agent(journey):
     change_agent(journey, journey.released)
 
 
-def downgrade_agent_and_installer(journey):
+def downgrade_agent_and_service(journey):
     change_agent(journey, journey.released, with_service=True)
 
 
@@ -303,6 +335,7 @@ DOWNGRADE_STEPS = (
     upgrade,
     publish_good_version,
     downgrade_agent,
+    install_again_with_released_agent,
     crash_active_node,
     check_status,
 )
@@ -325,14 +358,15 @@ def test_mariadb_loses_no_write_when_it_goes_back_to_released_version(tmp_path, 
 @skip_without_commit(PREVIOUS_RELEASE)
 @with_no_lab
 def test_mariadb_loses_no_write_through_failed_trials_upgrade_and_return(tmp_path, monkeypatch):
-    """In each direction, one `publish` changes both the agent and the installer."""
+    """In each direction, one `publish` changes both the agent and the version of the service."""
     steps = (
         start_released_version,
         fail_trial_of_new_agent,
         fail_trial_of_new_files,
         upgrade,
+        upgrade_to_changed_installer,
         crash_active_node,
-        downgrade_agent_and_installer,
+        downgrade_agent_and_service,
         crash_active_node,
         check_status,
     )

@@ -14,8 +14,7 @@ from agent.service.failures import read_check_failure
 from agent.service.systemd import SERVICE_CHECK_UNIT, Unit
 from agent.util.paths import Paths
 from deploy.operations.nodes.journals import is_consequence
-from deploy.release.application import build_program
-from deploy.release.bundle import CHECK_ENTRY_MODULE
+from tests.agent.support.installer_node import unpack_service_programs
 from tests.support.journal import parse_unit_output
 
 PATIENT_SECONDS = 30
@@ -25,7 +24,7 @@ IMPATIENT_SECONDS = 0.5
 @pytest.fixture
 def run_check(tmp_path):
     """Return a function that runs the bundled program, with another interval between checks."""
-    source = build_program(CHECK_ENTRY_MODULE).decode()
+    source = unpack_service_programs()["service-check.py"]
     interval = "CHECK_INTERVAL_SECONDS = 5.0"
     assert interval in source
 

@@ -3,12 +3,18 @@
 Files, mounts and disk.py are real. systemd, Apache and the package manager are fakes.
 """
 
+import functools
+import subprocess
+import sys
+import tempfile
 from pathlib import Path
 
 from agent.installer.description import EXIT_EXPLAINED, INSTALLER_NAME
 from agent.util.refusal import parse_refusal
 from deploy.cluster.settings import load_settings
+from deploy.cluster.setup_files import format_checksums
 from deploy.release.application import build_application_files
+from deploy.release.edit import build_agent
 
 USER_IDS = {"shop": 701, "redis": 702, "mysql": 703}
 # `show` prints the properties of a unit file, or of the file that an alias links to. As with
@@ -43,6 +49,16 @@ done
 FAKE_APACHECTL = "! grep -rs Misspelled /etc/apache2"
 
 
+@functools.cache
+def unpack_service_programs():
+    """Return the installer and the check that the agent contains, by name."""
+    with tempfile.TemporaryDirectory() as agent_dir, tempfile.TemporaryDirectory() as directory:
+        agent = Path(agent_dir, "loader.py")
+        agent.write_bytes(build_agent())
+        subprocess.run([sys.executable, "-IB", agent, "unpack"], cwd=directory, check=True)
+        return {path.name: path.read_text() for path in Path(directory).iterdir()}
+
+
 class InstallerNode:
     """A passive node on which the packages of Apache, chrony, MariaDB and Redis are installed."""
 
@@ -57,6 +73,8 @@ class InstallerNode:
         node.fake_program("dpkg-query", "")
         # A new account would be renumbered, also in those files that are not the node's own.
         node.fake_program("systemd-sysusers", "")
+        for name, program in unpack_service_programs().items():
+            self.write(f"/etc/bootstrap/{name}", program)
         users = {"root": 0} | USER_IDS
         self.write("/etc/passwd", "".join(f"{n}:x:{i}:{i}::/:\n" for n, i in users.items()))
         self.write("/etc/group", "".join(f"{n}:x:{i}:\n" for n, i in users.items()))
@@ -89,7 +107,12 @@ class InstallerNode:
         config.write_text(f"disk_gib = 1\n{settings}\n[service]\n{table}\n")
         for name, text in (files or {}).items():
             config.with_name(name).write_text(text)
-        for name, content in build_application_files(load_settings(config, {})).items():
+        return self.install_version(build_application_files(load_settings(config, {})), code)
+
+    def install_version(self, files, code=0):
+        """Run the first of a version's files, as setup.py does."""
+        self.write("/etc/bootstrap/setup.sha256", format_checksums(files))
+        for name, content in files.items():
             for directory in ("setup", "setup.run"):
                 path = self.get_path(f"/etc/bootstrap/{directory}/{name}")
                 path.parent.mkdir(exist_ok=True)
