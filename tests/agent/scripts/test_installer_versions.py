@@ -5,11 +5,14 @@ import os
 import pickle
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
+from agent.features.waived_refusals import WaivedRefusalsFeature
 from agent.installer.description import DESCRIPTION_NAME, EXIT_EXPLAINED, INSTALLER_NAME, REVISION
 from agent.installer.units import CHECK_PROGRAM_PATH, CHECK_TEXT_PATH, get_drop_in_path
+from agent.util.paths import Paths
 from deploy.release.application import INSTALLER_STUB
 from deploy.release.edit import build_agent
 from tests.agent.support.disk_nodes import boot_disk_nodes
@@ -130,3 +133,18 @@ def test_installer_leaves_a_newer_description_to_the_published_agent(node, chang
     node.write("/etc/bootstrap/releases/7/loader.py", newer_agent)
     assert node.install_version(make_version(**changes)) == "1234"
     assert not node.get_path(get_drop_in_path("mariadb.service")).exists()
+
+
+def test_forgotten_directory_refuses_a_new_version_but_only_warns_of_a_proven_one(node):
+    node.shell("install -d -o mysql /var/lib/forgotten")
+    assert node.refuse(TABLE).code == "directory_unlisted"
+
+    node.shell("cd /etc/bootstrap; cp setup.sha256 setup.proven")
+    node.install(TABLE)
+    assert_installed_and_checked(node)
+    feature = SimpleNamespace(paths=Paths(str(node.root)))
+    [warning] = WaivedRefusalsFeature.find_warnings(feature)
+    assert warning.code == "version_would_be_refused"
+    assert "/var/lib/forgotten" in warning.message
+
+    assert node.refuse(f"{TABLE}\nsilence_seconds = 30").code == "directory_unlisted"
