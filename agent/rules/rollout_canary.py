@@ -1,6 +1,5 @@
 """Choose the canary, the node that tries a new application version first, and say when it may."""
 
-from collections.abc import Iterable
 from typing import NamedTuple
 
 from agent.protocol.local_status import SoftwareStatus, UpdateKind
@@ -86,19 +85,11 @@ def are_peer_agents_up_to_date(rollout: RolloutContext) -> bool:
     markers = rollout.reachable_peers.values()
     software = rollout.cluster.software
     if not is_agent_update_pending(software):
-        return all_support_rollouts_with_build(markers, software.build)
-    has_passed_agent_trial = all(marker.is_proven for marker in markers)
-    new_build = rollout.release.build
-    return has_passed_agent_trial and all_support_rollouts_with_build(markers, new_build)
+        return all(marker.build == software.build for marker in markers)
+    return all(marker.is_proven and marker.build == rollout.release.build for marker in markers)
 
 
 def is_agent_update_pending(software: SoftwareStatus) -> bool:
     """Return whether this node is waiting for its turn to install a new agent."""
     update = software.pending_update
     return update is not None and update.kind == UpdateKind.AGENT
-
-
-def all_support_rollouts_with_build(markers: Iterable[Marker], build: str | None) -> bool:
-    """Return whether all these peers run the given agent build, and can follow rollout steps."""
-    # An agent that is too old to know about rollout steps sends no `installed_version`.
-    return all(marker.build == build and marker.installed_version is not None for marker in markers)

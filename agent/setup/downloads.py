@@ -44,7 +44,7 @@ def list_obsolete_files(paths: SetupPaths) -> set[str]:
     return read_checksums(paths.earlier_checksums).keys() - read_checksums(paths.setup_checksums)
 
 
-def verify_and_save_download(paths: SetupPaths, name: str, sha256: str, version: str) -> None:
+def verify_and_save_download(paths: SetupPaths, name: str, sha256: str) -> None:
     """Decrypt the file that was just downloaded, check its SHA-256, and save it under its name.
 
     Raises `ValueError` if the checksum is wrong. Decryption may raise `ConfigError` or
@@ -55,10 +55,8 @@ def verify_and_save_download(paths: SetupPaths, name: str, sha256: str, version:
         return hashlib.sha256(data).hexdigest() == sha256
 
     download = paths.download.read_bytes()
-    content: bytes | None = download
-    if version:
-        keys = read_keys(paths)
-        content = decrypt_bytes(download, keys, has_expected_checksum, PROGRAM_TIMEOUT_SECONDS)
+    keys = read_keys(paths)
+    content = decrypt_bytes(download, keys, has_expected_checksum, PROGRAM_TIMEOUT_SECONDS)
     if content is None or not has_expected_checksum(content):
         raise ValueError(
             f"The downloaded file {get_whole_name(name)} does not have the expected SHA-256"
@@ -72,16 +70,12 @@ def verify_and_save_download(paths: SetupPaths, name: str, sha256: str, version:
 def download_from_version(
     paths: SetupPaths, site_url: str, name: str, sha256: str, version: str
 ) -> int:
-    """Download and verify one file of a published version, and return an exit code.
-
-    The `version` "" selects the site's unencrypted copy for the first boot.
-    """
-    site_dir = f"application/{version}" if version else f"setup/{sha256}"
-    url = f"{site_url}/{site_dir}/{name}"
+    """Download and verify one file of a published version, and return an exit code."""
+    url = f"{site_url}/application/{version}/{name}"
     downloader = str(paths.config_dir / "download.py")
     try:
         run_program(sys.executable, downloader, "file", url, str(paths.download))
-        verify_and_save_download(paths, name, sha256, version)
+        verify_and_save_download(paths, name, sha256)
     except ProgramError as error:
         if isinstance(error, ProgramTimeoutError):  # Otherwise download.py has printed the reason.
             print(error, flush=True)
@@ -94,24 +88,19 @@ def download_from_version(
     return 0
 
 
-def list_source_versions(paths: SetupPaths) -> list[str]:
-    """Return the published versions that may have the files to install, the likeliest first.
+def find_source_version(paths: SetupPaths) -> str:
+    """Return the published version that should have the files to install, or "" if none is known.
 
     The files in a VM's custom data have no version, but the newest release usually has them too.
     """
     if version := read_version(paths):
-        return [version]
-    newest = read_application_entries(paths)[:1]
-    return [*(entry["version"][-VERSION_HASH_CHARS:] for entry in newest), ""]
-
-
-def is_first_boot_of_service(paths: SetupPaths) -> bool:
-    """Return whether the node is installing the `[service]` that its custom data lists."""
-    return INSTALLER_NAME in read_checksums(paths.setup_checksums) and not read_version(paths)
+        return version
+    entries = read_application_entries(paths)
+    return str(entries[0]["version"][-VERSION_HASH_CHARS:]) if entries else ""
 
 
 def explain_failed_first_download(paths: SetupPaths, site_url: str) -> str:
-    """Return why a new VM has not got the files of its `[service]` from a release."""
+    """Return why a new VM has not got its files from a release."""
     if not read_application_entries(paths):
         return (
             f"The node has received no release with the service from {site_url}/release.json."
@@ -129,16 +118,20 @@ def download_file(paths: SetupPaths, site_url: str, name: str, sha256: str) -> N
 
     A rollout soon gives up on a reported failure, so the download is first retried here.
     """
+    is_first_boot = not read_version(paths)
+    if is_first_boot:
+        with contextlib.suppress(RefusalError):
+            wait_for_first_release(paths)
+    exit_code = 1
     for pause_seconds in (*DOWNLOAD_PAUSES_SECONDS, None):
-        for version in list_source_versions(paths):
+        if version := find_source_version(paths):
             exit_code = download_from_version(paths, site_url, name, sha256, version)
-            if exit_code == 0:
-                paths.failure.unlink(missing_ok=True)  # The installation is making progress again.
-                return
+        if exit_code == 0:
+            paths.failure.unlink(missing_ok=True)  # The installation is making progress again.
+            return
         if pause_seconds:
             time.sleep(pause_seconds)
-    if is_first_boot_of_service(paths):
-        # The last request was for the unencrypted copy, whose absence is no fault.
+    if is_first_boot:
         print(explain_failed_first_download(paths, site_url), flush=True)
     raise SetupError(f"fetching {get_whole_name(name)} failed (exit code {exit_code})")
 
@@ -175,10 +168,6 @@ def prepare_work_dir(paths: SetupPaths, site_url: str) -> None:
     for name in list_obsolete_files(paths):
         if not (paths.files_dir / name).is_dir():  # A directory is not one of our downloads.
             (paths.files_dir / name).unlink(missing_ok=True)
-    if is_first_boot_of_service(paths) and not (paths.files_dir / INSTALLER_NAME).exists():
-        # A `[service]` has no unencrypted copy, unless a command up to 0.14.0 has left one.
-        with contextlib.suppress(RefusalError):
-            wait_for_first_release(paths)
     for name, sha256 in checksums.items():
         if hash_file(paths.files_dir / name) != sha256:
             download_file(paths, site_url, name, sha256)

@@ -120,13 +120,6 @@ def format_checksums(setup: SetupFiles) -> str:
     return "".join(f"{compute_sha256(data)}  {name}\n" for name, data in setup.items())
 
 
-def map_setup_files_to_site_paths(setup: SetupFiles) -> dict[str, bytes]:
-    """Return the files by the paths at which versions up to 0.17.1 published them unencrypted."""
-    return {
-        f"{PUBLIC_SETUP_PREFIX}{compute_sha256(data)}/{name}": data for name, data in setup.items()
-    }
-
-
 def build_write_files_entries(setup: SetupFiles) -> list[dict[str, Any]]:
     """Build the entries for cloud-init's `write_files` module that put the setup files on a node.
 

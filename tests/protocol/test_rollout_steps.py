@@ -46,7 +46,7 @@ NODES = {  # The marker fields that each phrase sets.
         "node_outage": AGENT.parse_reason("its port is taken"),
     },
     "is on trial with its agent": {"is_proven": False},
-    "has an old agent": {"installed_version": None},
+    "has an old agent": {"build": "older"},
     "has another agent": {"build": "another"},
     "has the new agent": {"build": OLD_BUILD[:12]},
     "is to get a new agent": {

@@ -12,7 +12,7 @@ from agent.config.settings import format_setting_value
 from agent.config.timing import BASE_TIMING_SETTINGS
 from deploy import CommandError
 from deploy.cluster.settings import LOADER_CONF_SETTINGS, Settings
-from deploy.cluster.setup_files import map_setup_files_to_site_paths
+from deploy.cluster.setup_files import PUBLIC_SETUP_PREFIX, compute_sha256
 from deploy.lab import LAB_CLUSTER_NAME, LAB_STATE_DIR
 from deploy.lab.cloud_services import LAB_SITE_DIR
 from deploy.lab.process import run_checked
@@ -57,8 +57,9 @@ def generate_site_and_user_data(lab: Lab) -> None:
             checkout, "publish", f"--to={LAB_SITE_DIR}", f"--cluster={LAB_STATE_DIR}", nodes_option
         )
         # That release has no application, so files that the user data omits need a plain copy.
-        for name, content in map_setup_files_to_site_paths(lab.setup).items():
-            write_atomically(LAB_SITE_DIR / name, content)
+        for name, content in lab.setup.items():
+            plain_copy = f"{PUBLIC_SETUP_PREFIX}{compute_sha256(content)}/{name}"
+            write_atomically(LAB_SITE_DIR / plain_copy, content)
         for node in lab.plan.nodes:
             key_option = f"--cluster-key={LAB_STATE_DIR / 'cluster.key'}"
             user_data = run_deploy_command(

@@ -11,7 +11,7 @@ from agent.installer.description import INSTALLER_NAME
 from agent.setup import credentials, downloads
 from agent.setup.state import SetupError, SetupPaths
 from agent.util.json_codec import to_json
-from deploy.cluster.setup_files import format_checksums, map_setup_files_to_site_paths
+from deploy.cluster.setup_files import format_checksums
 from deploy.release.application_files import build_application, encrypt_application_files
 from tests.support.builds import write_tree
 from tests.support.http_server import Page, open_web_servers
@@ -32,12 +32,10 @@ def boot(tmp_path, monkeypatch):
     shutil.copy(CHECKOUT / "agent/scripts/download.py", paths.config_dir)
     monkeypatch.setenv("no_proxy", "*")
 
-    def download(delay_seconds, *, is_encrypted=True, published=SETUP):
+    def download(delay_seconds, *, published=SETUP):
         application = build_application(published, {}, None, paths.cluster_key)
         release = json.dumps({"generation": 1, "application": to_json(application, sparse=True)})
-        files = map_setup_files_to_site_paths(published)
-        if is_encrypted:
-            files = encrypt_application_files(published, application, paths.cluster_key)
+        files = encrypt_application_files(published, application, paths.cluster_key)
         pauses = []
 
         def skip_pause(seconds):
@@ -57,13 +55,8 @@ def boot(tmp_path, monkeypatch):
     return download
 
 
-@pytest.mark.parametrize("is_encrypted", [True, False], ids=["release", "copy of 0.14.0"])
-def test_new_vm_reports_no_failure_while_it_awaits_a_release(boot, is_encrypted):
-    assert boot(RELEASE_DELAY_SECONDS, is_encrypted=is_encrypted) == SETUP[INSTALLER_NAME]
-
-
-def test_new_vm_that_gets_no_release_still_uses_an_unencrypted_copy(boot):
-    assert boot(math.inf, is_encrypted=False) == SETUP[INSTALLER_NAME]
+def test_new_vm_reports_no_failure_while_it_awaits_a_release(boot):
+    assert boot(RELEASE_DELAY_SECONDS) == SETUP[INSTALLER_NAME]
 
 
 @pytest.mark.wording
@@ -77,4 +70,3 @@ def test_last_error_names_the_cause(boot, monkeypatch, capfd, *, delay_seconds, 
         boot(delay_seconds, published=published)
     last_line = capfd.readouterr().out.splitlines()[-1]
     assert_names(last_line, cause)
-    assert "bootstrap/setup" not in last_line

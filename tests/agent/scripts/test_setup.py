@@ -3,6 +3,7 @@
 A fake `sleep` records the retry delays and ends the program after a given number of attempts.
 """
 
+import json
 import os
 import re
 import shutil
@@ -16,11 +17,7 @@ import yaml
 
 from agent.util.refusal import parse_refusal
 from deploy import CommandError
-from deploy.cluster.setup_files import (
-    format_checksums,
-    map_setup_files_to_site_paths,
-    read_setup_files,
-)
+from deploy.cluster.setup_files import format_checksums, read_setup_files
 from deploy.operations.nodes.journals import find_errors
 from deploy.release.signing import run_openssl_enc
 from deploy.util.checkout import CHECKOUT_DIR
@@ -32,6 +29,7 @@ from tests.support.messages import assert_names, raises_naming
 
 pytestmark = pytest.mark.slow
 
+VERSION_URL = "/bootstrap/application/3f2a9c01"
 SLEEP = """#!/bin/sh
 # End the retry loop after as many calls as the file `most` allows.
 echo "$1" >> "${0%/*}/slept"
@@ -98,10 +96,15 @@ class Node:
                 path.chmod(int(file["permissions"], 8))
 
     def serve_files(self, setup):
-        """Serve the setup files on the release site."""
-        self.site.pages |= {
-            f"/{name}": Page(data) for name, data in map_setup_files_to_site_paths(setup).items()
-        }
+        """Store a release as the agent would, and serve the files of its version."""
+        release = {"generation": 1, "application": {"version": "3f2a9c01"}}
+        (self.etc / "releases/1").mkdir(parents=True, exist_ok=True)
+        (self.etc / "releases/1/release.json").write_text(json.dumps(release))
+        for name, data in setup.items():
+            self.site.pages[f"{VERSION_URL}/{name}"] = self.make_encrypted_page(data)
+
+    def make_encrypted_page(self, data):
+        return Page(run_openssl_enc("-e", self.etc / "cluster.key", data).stdout)
 
     def start_setup(self, max_attempts):
         """Start the program of setup.service, for at most `max_attempts` attempts."""
@@ -316,14 +319,15 @@ def test_application_files_missing_from_cloud_init_data_are_downloaded(node):
 )
 def test_missing_or_corrupt_download_is_not_executed(node, page, fact):
     node.write_first_boot_files({"setup.sh": ONCE}, room=False)
-    (name,) = map_setup_files_to_site_paths({"setup.sh": ONCE})
-    node.site.pages[f"/{name}"] = page
+    node.serve_files({})
+    node.site.pages[f"{VERSION_URL}/setup.sh"] = page
     result = node.run_setup(max_attempts=2)
     assert result.slept == [5, 10]
     assert not node.is_done
     public, _, output = (node.failed or "").partition("\n")
     assert public == "fetching setup.sh failed (exit code 1)"
-    assert_names(output, fact)
+    assert_names(result.output, fact)
+    assert_names(output, "custom data")
     assert not (node.etc / "evil").exists()
     assert not (node.etc / "ran").exists()
     node.serve_files({"setup.sh": ONCE})
@@ -333,9 +337,10 @@ def test_missing_or_corrupt_download_is_not_executed(node, page, fact):
 
 def test_download_that_fails_for_a_while_is_not_reported_as_a_failure(node):
     node.write_first_boot_files({"setup.sh": ONCE}, room=False)
-    (name,) = map_setup_files_to_site_paths({"setup.sh": ONCE})
-    pages = iter([NOT_FOUND, Page(ONCE[:20], promised_bytes=len(ONCE)), Page(b"other"), Page(ONCE)])
-    node.site.pages[f"/{name}"] = lambda _: next(pages)
+    node.serve_files({})
+    good, other = map(node.make_encrypted_page, (ONCE, b"other"))
+    pages = iter([NOT_FOUND, Page(ONCE[:20], promised_bytes=len(ONCE)), other, good])
+    node.site.pages[f"{VERSION_URL}/setup.sh"] = lambda _: next(pages)
     assert node.run_setup().slept == []
     assert node.is_done
 
