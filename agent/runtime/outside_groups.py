@@ -51,6 +51,11 @@ def list_new_groups(paths: Paths, old_names: Collection[str]) -> list[str]:
     if not names:
         return []
     groups = [*list_groups_in_slice(paths, paths.cgroup_root), *list_unmanaged_containers(paths)]
+    # A service has no cgroup while it waits for a restart. Assume the default slice.
+    for name in names.difference(map(name_group, groups)):
+        text = read_optional_text(paths.transient_units_dir / name) or ""
+        if "\nRestart=" in text and not re.search(r"\nSlice=(active|user|azure)[.-]", text):
+            groups.append(f"system.slice/{name}")
     return sorted(group for group in groups if name_group(group) in names)
 
 

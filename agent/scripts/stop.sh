@@ -91,7 +91,7 @@ is_escaping() {
         [ ! -e "$transient_dir/${name%.*}.$trigger" ] || return
     done
     while read -r line; do
-        case $line in Description=Cluster*) return 1 ;; esac
+        case $line in Description=Cluster* | Slice=active[.-]* | Slice=user[.-]* | Slice=azure[.-]*) return 1 ;; esac
     done < "$transient_dir/$name"
     read -r no_login < /proc/1/loginuid
     while read -r pid; do
@@ -101,7 +101,7 @@ is_escaping() {
         read -r program < "/proc/$pid/comm" || continue
         case $program in apt | apt-get | aptitude | dpkg | unattended-upgr | needrestart | aardvark-dns) return 1 ;; esac
     done < "$1/cgroup.procs"
-    [ -d "$1" ]
+    return 0
 }
 
 # Docker and Podman create these cgroups if they are told not to ask systemd for a scope.
@@ -112,8 +112,25 @@ add_escaping_containers() {
     for directory; do
         directory=${directory%/}
         name=${directory##*/}
-        if is_escaping "$directory"; then
+        if [ -d "$directory" ] && is_escaping "$directory"; then
             suspects="$suspects ${directory#/sys/fs/cgroup/}"
+        fi
+    done
+}
+
+# A service has no cgroup while it waits for a restart, as it does after a kill. Assume the default slice.
+add_restarting_services() {
+    set +f
+    set -- "$transient_dir"/*.service
+    set -f
+    for file; do
+        name=${file##*/}
+        restart=
+        while read -r line; do
+            case $line in Restart=*) restart=$line ;; esac
+        done < "$file"
+        if [ -n "$restart" ] && is_escaping "/sys/fs/cgroup/system.slice/$name"; then
+            suspects="$suspects system.slice/$name"
         fi
     done
 }
@@ -151,7 +168,10 @@ find_cgroups() {
     read_clock
     suspects=${recorded_suspects-}
     add_cgroups_in_slice /sys/fs/cgroup
-    add_escaping_containers
+    if [ "$now_cs" -lt "${watch_until_cs:-0}" ]; then
+        add_escaping_containers
+        add_restarting_services
+    fi
     cgroups="$cgroups $suspects"
 }
 

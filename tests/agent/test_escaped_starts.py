@@ -63,12 +63,17 @@ def paths(tmp_path):
     return paths
 
 
-def is_killed(paths, group):
-    """Let stop.sh fence the imitated node, and return whether it has killed the group."""
-    script = STOP_SCRIPT.read_text().partition("# ---- Step 1")[0] + "fence_immediately"
+def run_after_definitions(paths, command):
+    """Return the output of a command that has stop.sh's functions, on the imitated node."""
+    script = STOP_SCRIPT.read_text().partition("# ---- Step 1")[0]
     for directory in ("/run/", "/sys/", "/proc/1/", "/proc/$pid/"):
         script = script.replace(directory, paths.root + directory)
-    subprocess.run(["sh", "-c", script], check=True, timeout=30, env={"PATH": os.defpath})
+    argv = ["sh", "-c", f"{script}read_recorded_cgroups; {command}"]
+    return subprocess.check_output(argv, timeout=30, env={"PATH": os.defpath}, text=True)
+
+
+def is_killed(paths, group):
+    run_after_definitions(paths, "fence_immediately")
     return (paths.cgroup_root / group.path / "cgroup.kill").exists()
 
 
@@ -132,6 +137,17 @@ def test_group_that_ran_before_is_never_killed(paths, group, has_agent_hung):
     if not has_agent_hung:
         complete_start_watch(paths, 7)
     assert not is_killed(paths, group)
+
+
+@pytest.mark.parametrize("has_agent_hung", [False, True])
+@pytest.mark.parametrize("setting", ["", "Slice=azure.slice\n"])
+def test_unit_that_waits_for_its_restart_is_not_overlooked(paths, setting, has_agent_hung):
+    begin_start_watch(paths, 7)
+    unit = f"[Service]\nRestart=always\n{setting}"
+    write_tree(paths.transient_units_dir, {"worker.service": unit})
+    if not has_agent_hung:
+        complete_start_watch(paths, 7)
+    assert (WORKER in run_after_definitions(paths, "find_cgroups; echo $suspects")) == (not setting)
 
 
 def test_operators_unit_after_the_start_is_not_killed(paths):
