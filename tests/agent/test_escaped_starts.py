@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import pytest
 
+from agent.protocol.rank import Tier
 from agent.runtime.start_watch import begin_start_watch, complete_start_watch, describe_escape
 from agent.util.paths import Paths
 from tests.agent.support.node_warnings import read_warnings
@@ -225,6 +226,12 @@ def test_unit_that_ends_within_half_a_minute_fails_nothing(open_node, step):
     assert world.read_status()["application"] == STEP.version
     assert "start_escaped" not in read_warnings(world)
     assert WORKER not in world.paths.suspect_list.read_text()
+
+
+@pytest.mark.slow
+def test_failback_waits_for_the_verdict_on_a_first_start(open_node):
+    world = start_with_worker(open_node, None)
+    assert world.read_marker_for("node2").rank.tier == Tier.STICKY
 
 
 @pytest.mark.slow
