@@ -16,20 +16,17 @@ from agent.data.mount_table import LOCAL_FILE_SYSTEMS
 from agent.disk.listed_places import list_places_without_entry
 from agent.installer.description import CHECK_UNIT, DESCRIPTION_NAME
 from agent.installer.state_files import STATE_DIR
+from agent.service.membership import Tie, is_in_operator_directory, query_members
+from agent.service.records import linked_units, read_shipped_units
+from agent.service.systemd import Unit
 from agent.util.files import read_optional_text
-from agent.util.programs import run_program
-from agent.util.unit_properties import parse_show_output
+from agent.util.paths import Paths
 
 PLACES_STATE_FILE = "places.json"
-OWN_UNIT_DIR = "/etc/systemd/system/"
 CLUSTER_UNITS = (CHECK_UNIT, "active-disk.service", "stop-active.service")
-STARTED_SUFFIXES = (".mount", ".path", ".service", ".socket", ".timer")
-MAX_SEARCHED_UNITS = 1000
-UNIT_QUERY_SECONDS = 30
 SEARCH_PROPERTIES = (
-    "Id,FragmentPath,SourcePath,DropInPaths,Type,User,DynamicUser,ProtectSystem,StateDirectory,"
-    "ReadWritePaths,WorkingDirectory,ExecStart,Environment,Where,Wants,Requires,BindsTo,"
-    "Upholds,OnSuccess,OnFailure,ConsistsOf,Triggers"
+    *("User", "DynamicUser", "ProtectSystem", "StateDirectory", "ReadWritePaths"),
+    *("WorkingDirectory", "Environment", "Where"),
 )
 GENERIC_USER_IDS = frozenset({0, 65534})  # root and nobody own the files of many programs.
 STATE_PATH_PATTERN = re.compile(r"/var/(?:lib|spool)/[\w+-][\w.+-]*")
@@ -88,40 +85,15 @@ def read_installed_files(root: Path) -> Collection[str]:
 
 def is_own_unit(unit: ShownUnit) -> bool:
     """Return whether a unit is the operator's, and not a package's."""
-    return unit.get("FragmentPath", "").startswith(OWN_UNIT_DIR)
-
-
-def list_started_units(unit: ShownUnit) -> set[str]:
-    """Return the units that work for a unit. A package's unit also wants parts of the system."""
-
-    def read(*keys: str) -> set[str]:
-        return {name for key in keys for name in unit.get(key, "").split()}
-
-    names = read("Wants", "Requires", "BindsTo", "Upholds", "OnSuccess", "OnFailure")
-    if not is_own_unit(unit):
-        names = {name for name in names if name in read("ConsistsOf") or name.endswith(".mount")}
-    return {name for name in names | read("Triggers") if name.endswith(STARTED_SUFFIXES)}
+    return is_in_operator_directory(Unit(unit))
 
 
 def query_service_units(root: Path, listed_units: Iterable[str]) -> list[ShownUnit]:
-    """Return the listed and the enabled units, and those that they start. Raises `OSError`."""
-    unit_dir = root / OWN_UNIT_DIR[1:]
-    pending = {*listed_units, *(link.name for link in unit_dir.glob("active.target.*s/*"))}
-    seen = set(CLUSTER_UNITS)
-    units: list[ShownUnit] = []
-    while len(seen) < MAX_SEARCHED_UNITS:
-        # The cluster needs the units with this drop-in on all nodes.
-        names = [
-            name for name in pending - seen if not (unit_dir / f"{name}.d/bootstrap.conf").exists()
-        ]
-        if not names:
-            break
-        seen |= pending
-        query = ("systemctl", "show", f"--property={SEARCH_PROPERTIES}", "--", *sorted(names))
-        output = run_program(*query, capture_stdout=True, timeout_seconds=UNIT_QUERY_SECONDS)
-        units += parse_show_output(output)
-        pending = set().union(*map(list_started_units, units))
-    return units
+    """Return the units whose data is the service's. Raises `OSError`."""
+    paths = Paths(str(root))
+    listed = {*listed_units, *linked_units(paths)}
+    members = query_members(read_shipped_units(paths), listed=listed, properties=SEARCH_PROPERTIES)
+    return [member.unit.properties for member in members.values() if Tie.CHOSEN in member.ties]
 
 
 def list_writable_paths(root: Path, unit: ShownUnit) -> set[str]:

@@ -25,8 +25,7 @@ from agent.disk.mounts import shows_empty_tmpfs
 from agent.disk.processes import find_directory_users
 from agent.disk.service_units import (
     call_systemctl,
-    find_dependency_units,
-    list_service_units,
+    find_service_units,
     query_units,
 )
 from agent.util.files import write_atomic
@@ -81,7 +80,8 @@ def pause_service(directory: Path) -> Iterator[None]:
     running are started again. Raise `RefusalError` if any other process uses the directory.
     """
     units_using_directory = {process.unit for process in find_directory_users(directory)}
-    units = list_service_units() | (find_dependency_units() & units_using_directory)
+    units, dependencies = find_service_units()
+    units |= dependencies & units_using_directory
     require_unused(directory, allowed_units=units)
     running_units = set()
     for unit, properties in query_units(units, "ActiveState").items():

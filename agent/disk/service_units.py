@@ -7,18 +7,18 @@ from pathlib import Path
 
 from agent.disk.device import DISK_RUNTIME_DIR
 from agent.disk.reservation import DiskError
+from agent.service.membership import Tie, query_members
+from agent.service.records import known_units
+from agent.service.systemd import ACTIVE_TARGET, STOP_UNIT
+from agent.util.paths import Paths
 from agent.util.programs import ProgramError, run_program
 from agent.util.unit_properties import parse_show_output
 
 DISK_UNIT_NAME = "active-disk.service"
 SYSTEM_UNIT_DIR = Path("/etc/systemd/system")
 DISK_UNIT_LINK = SYSTEM_UNIT_DIR / "active.target.wants" / DISK_UNIT_NAME
-MANAGED_UNITS_PATH = Path("/etc/bootstrap/service")  # The agent lists the service's units here.
-# Many units depend on these targets, which stand for the operating system.
-SYSTEM_TARGETS = ("sysinit.target", "basic.target", "multi-user.target", "network-online.target")
 # Any ordinary service may be ordered before these targets.
 LATE_TARGETS = ("multi-user.target", "graphical.target", "shutdown.target", "active.target")
-DEPENDENCY_PROPERTIES = ("Wants", "Upholds", "Requires", "BindsTo")
 SYSTEMCTL_TIMEOUT_SECONDS = 600
 
 CGROUP_DIR = Path("/sys/fs/cgroup")
@@ -46,44 +46,24 @@ def query_units(units: Collection[str], *properties: str) -> dict[str, dict[str,
     return {record["Id"]: record for record in parse_show_output(output) if "Id" in record}
 
 
-def list_service_units() -> set[str]:
-    """Return the systemd units of the operator's service, which run only on the active node."""
-    # These are the units that are enabled in active.target.wants, .requires or .upholds.
-    units = {link.name for link in SYSTEM_UNIT_DIR.glob("active.target.[ruw]*/*.*")}
-    # The agent also lists the units that it manages, with one name at the start of each line.
-    with contextlib.suppress(FileNotFoundError):
-        lines = MANAGED_UNITS_PATH.read_text(encoding="utf-8").splitlines()
-        units.update(line.split()[0] for line in lines if line.strip())
-    units.discard(DISK_UNIT_NAME)  # This unit mounts the shared disk, and belongs to the cluster.
-    # systemctl refuses the name of a template, such as `worker@.service`.
-    return {unit for unit in units if "@." not in unit and not is_needed_on_every_node(unit)}
+def find_service_units() -> tuple[set[str], set[str]]:
+    """Return the units that run only on the active node, and the other services that they need."""
+    known = {name for name in known_units(Paths()) if "@." not in name}
+    try:
+        members = query_members([ACTIVE_TARGET], listed=known)
+    except ProgramError:
+        raise DiskError("The command `systemctl show` failed or timed out") from None
+    # The agent records no instance that a command has started from a template in `files`.
+    units = known | {name for name, member in members.items() if member.unit.is_shipped}
+    needed = {name for name, member in members.items() if Tie.NEEDED in member.ties}
+    dependencies = {name for name in needed - units if name.endswith(".service")}
+    of_cluster = {DISK_UNIT_NAME, STOP_UNIT, *filter(is_needed_on_every_node, units)}
+    return units - of_cluster, dependencies - of_cluster
 
 
 def is_needed_on_every_node(unit: str) -> bool:
     """Return whether the cluster itself needs a unit on every node, as it needs Apache."""
     return (SYSTEM_UNIT_DIR / f"{unit}.d" / "bootstrap.conf").exists()
-
-
-def find_dependency_units() -> frozenset[str]:
-    """Return the systemd services that the operator's service depends on, directly or indirectly.
-
-    The search follows `DEPENDENCY_PROPERTIES`. It does not enter the targets that stand for the
-    operating system, or the units that the cluster itself needs, such as Apache.
-    """
-    service_units = list_service_units()
-    visited = {*service_units, *SYSTEM_TARGETS, DISK_UNIT_NAME, "active.target"}
-    pending = service_units
-    dependencies = set()
-    while pending:
-        related = set()
-        for name, unit in query_units(pending, *DEPENDENCY_PROPERTIES).items():
-            if not is_needed_on_every_node(name):
-                dependencies.add(name)
-                for key in DEPENDENCY_PROPERTIES:
-                    related.update(unit.get(key, "").split())
-        pending = {name for name in related - visited if name.endswith((".service", ".target"))}
-        visited |= pending
-    return frozenset(name for name in dependencies - service_units if name.endswith(".service"))
 
 
 def find_units_to_start_after_mounts() -> frozenset[str]:
@@ -94,7 +74,8 @@ def find_units_to_start_after_mounts() -> frozenset[str]:
     and the agent for the disk's unit.
     """
     late_units = set()
-    for name, unit in query_units(find_dependency_units(), "DefaultDependencies", "Before").items():
+    _, dependencies = find_service_units()
+    for name, unit in query_units(dependencies, "DefaultDependencies", "Before").items():
         # Any service may precede a late target such as multi-user.target, so that says nothing.
         later_units = set(unit.get("Before", "").split()).difference(LATE_TARGETS)
         precedes_early_target = any(later.endswith(".target") for later in later_units)

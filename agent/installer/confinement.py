@@ -31,8 +31,9 @@ from agent.installer.missing_places import (
     list_network_shares,
 )
 from agent.installer.mounting_units import does_unit_mount
-from agent.installer.own_units import ANY_CONNECTION, find_started_units
+from agent.installer.own_units import find_started_units
 from agent.installer.units import UNIT_DIR, UnitProperties
+from agent.service.membership import ANY_INSTANCE
 
 PREPARATION_PATH = "/usr/local/lib/active-passive/prepare-writable-places"
 MOUNT_LINKS_DIR = "/run/writable-mounts"
@@ -160,8 +161,8 @@ def render_working_directory(unit: UnitProperties, created: Collection[str]) -> 
 
 
 def get_drop_in_unit(unit: UnitProperties) -> str:
-    """Return the name of a unit, or of its template if it stands for a socket's connections."""
-    return unit["Id"].replace(ANY_CONNECTION, "@.service")
+    """Return the name of a unit, or of its template if it stands for all instances."""
+    return unit["Id"].replace(ANY_INSTANCE, "@.")
 
 
 def explain_exemption(

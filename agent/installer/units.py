@@ -18,7 +18,7 @@ CHECK_UNIT_PATH = f"{UNIT_DIR}/{CHECK_UNIT}"
 DROP_IN_NAME = "service-of-cluster.conf"
 CHECK_DROP_IN_PATH = f"{CHECK_UNIT_PATH}.d/{DROP_IN_NAME}"
 CHECK_PATHS = (CHECK_PROGRAM_PATH, CHECK_TEXT_PATH, CHECK_UNIT_PATH, CHECK_DROP_IN_PATH)
-UNIT_PROPERTIES = (
+LISTED_UNIT_PROPERTIES = (
     "Id,LoadState,FragmentPath,SourcePath,Type,RemainAfterExit,User,Group,DynamicUser,"
     "Wants,ConsistsOf,Triggers"
 )
@@ -92,7 +92,7 @@ def show_unit_properties(names: Iterable[str]) -> list[UnitProperties]:
     """Return the properties of each unit. An alias gives those of the unit that it stands for."""
     units = []
     for name in names:
-        query = ("systemctl", "show", f"--property={UNIT_PROPERTIES}", "--", name)
+        query = ("systemctl", "show", f"--property={LISTED_UNIT_PROPERTIES}", "--", name)
         output = run_program(*query, capture_stdout=True)
         units.append(parse_show_output(output)[0])
     return units

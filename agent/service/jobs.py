@@ -42,6 +42,21 @@ def find_jobs(units: Units, managed: Collection[str], primary: Collection[str]) 
     }
 
 
+def find_on_demand_units(
+    units: Units, managed: Collection[str], primary: Collection[str]
+) -> set[str]:
+    """Return the units from `files` that run only after a command, and those that they pull in."""
+    untriggered = {
+        name for name in managed if units[name].related("TriggeredBy").isdisjoint(managed)
+    }
+    optional = untriggered.difference(primary)
+    roots = [name for name in optional if units[name].is_shipped]
+    if not roots:
+        return set()
+    reached = find_pulled_in_units(roots, units, within=optional)
+    return reached - find_pulled_in_units(set(managed) - reached, units, within=reached)
+
+
 def is_triggered_by(unit: Unit, suffixes: tuple[str, ...]) -> bool:
     """Return whether a unit whose name ends with one of the suffixes activates the given unit."""
     return any(name.endswith(suffixes) for name in unit.related("TriggeredBy"))

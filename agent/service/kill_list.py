@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
 from agent.service.dependency_table import STOPS_WITH_PROPERTIES
-from agent.service.records import has_cluster_drop_in
-from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT, STOP_UNIT
+from agent.service.records import has_cluster_drop_in, read_shipped_units
+from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT, STOP_UNIT, get_template_name
 from agent.service.unit_files import glob_unit_files, read_unit_setting, resolve_unit_alias
 from agent.util.files import read_optional_text, write_atomic
 from agent.util.paths import Paths
@@ -23,6 +23,7 @@ MAX_BINDING_DEPTH = 10  # Two templates could derive ever longer instance names 
 
 def begin_kill_list(paths: Paths, unit_names: Collection[str]) -> None:
     """Write the list for a new term, in which these units may start. Raises `OSError`."""
+    unit_names = [*unit_names, *read_shipped_units(paths)]
     followers = list_unloaded_followers(paths, {ACTIVE_TARGET, *unit_names} - SPARED_UNITS)
     save_kill_list(paths, select_units_to_kill([*unit_names, *followers]))
 
@@ -57,7 +58,7 @@ def match_binding(name: str, bound_to: str, owners: Collection[str]) -> Iterator
     """Yield a unit, or those instances of a template, that a binding ties to one of the owners."""
     prefix, _, instance = name.removesuffix(".service").partition("@")
     bound_to = bound_to.replace("%p", prefix).replace("%i", instance or "%i")
-    if bound_to in owners or re.sub(r"@.*\.", "@.", bound_to) in owners:
+    if bound_to in owners or get_template_name(bound_to) in owners:
         yield name
     elif "%i" in bound_to:
         pattern = re.escape(bound_to).replace("%i", "([^@]+)")

@@ -38,7 +38,7 @@ CLUSTER_UNIT_PREFIXES = (
 )
 MEMBER_SUFFIXES = (".service", ".socket", ".timer", ".path", ".mount", ".target")
 MEMBERSHIP_PROPERTIES = (*UNIT_PROPERTIES, "FragmentPath", "SourcePath", "OnFailure", "Accept")
-MEMBERSHIP_QUERY_SECONDS = 120
+MEMBERSHIP_QUERY_SECONDS = 60
 MAX_QUERIED_UNITS = 1000  # Two templates could derive ever longer instance names from each other.
 ANY_INSTANCE = "@any-instance."
 """systemd describes only instances, so one with this in its name stands for its template."""
@@ -71,6 +71,11 @@ class Member(NamedTuple):
 def is_in_operator_directory(unit: Unit) -> bool:
     """Return whether a unit's file is where an operator puts it, and a package does not."""
     return unit["FragmentPath"].startswith("/etc/systemd/system/")
+
+
+def name_any_instance(name: str) -> str:
+    """Return the instance that stands for a template, or the unchanged name of any other unit."""
+    return name.replace("@.", ANY_INSTANCE)
 
 
 def get_connection_service(socket: str) -> str:
@@ -125,7 +130,8 @@ def find_unit_ties(units: Units, is_own: OwnershipTest) -> dict[str, Member]:
     ties = dict.fromkeys(parents.keys() & units.keys(), Tie.ACTIVE_ONLY | Tie.NEEDED)
     listed = units[ACTIVE_TARGET].related(*STARTS_PROPERTIES)
     for name in ties:
-        if name in listed and not name.startswith(CLUSTER_UNIT_PREFIXES):
+        is_root = name in listed or units[name].is_shipped
+        if is_root and not name.startswith(CLUSTER_UNIT_PREFIXES):
             ties[name] |= Tie.CHOSEN | Tie.DEDICATED
     pending = set(ties) - {DISK_UNIT}
     while pending:
@@ -168,6 +174,7 @@ def query_members(
         known: Units that may belong to the service, such as those in the agent's record. systemd
             does not name a unit that it has not loaded.
         listed: The units that `active.target` is going to start, in place of its present ones.
+            Those that merely stop with the target then count only if `known` names the target.
         properties: The further properties that the caller needs, or None for all.
         is_own: Tells the operator's units from those of packages.
     """
@@ -184,12 +191,12 @@ def query_members(
         units |= show([ACTIVE_TARGET, *known])
     else:
         roots = show(listed)
-        units |= roots | {ACTIVE_TARGET: Unit({"Id": ACTIVE_TARGET, "Wants": shlex.join(roots)})}
-        asked.add(ACTIVE_TARGET)
-        units |= show(known)
+        units |= roots | show(known)
+        planned = dict.fromkeys(STARTS_PROPERTIES, "") | {"Wants": shlex.join(roots)}
+        units[ACTIVE_TARGET] = Unit(units[ACTIVE_TARGET].properties | planned)
     while True:
         members = find_unit_ties(units, is_own)
-        names = set(find_managed_units(units))
+        names = set(find_managed_units(units)) - {ACTIVE_TARGET}
         for name in members.keys() - {DISK_UNIT}:
             started = list_units_started_by(units[name])
             names = names.union(

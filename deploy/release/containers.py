@@ -5,6 +5,7 @@ from collections.abc import Collection, Mapping
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
+from agent.service.dependency_table import STARTS_PROPERTIES
 from deploy import CommandError
 from deploy.cluster.service import Service
 from deploy.release.service_files import list_unit_file_names
@@ -109,7 +110,7 @@ def select_files_of_service(
     while added := [file for file in candidates if file.unit in names and file not in selected]:
         selected += added
         for file in added:
-            pulled_in = list_setting_values(file.content, "Wants|Upholds|Requires|BindsTo|Unit")
+            pulled_in = list_setting_values(file.content, "|".join((*STARTS_PROPERTIES, "Unit")))
             for name in set(" ".join(pulled_in).split()) - on_every_node:
                 names |= {name, re.sub(r"@.*\.", "@.", name)}
             if file.unit.endswith((".timer", ".path", ".socket")):

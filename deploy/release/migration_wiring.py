@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path, PurePosixPath
 
+from agent.service.dependency_table import REQUIRES_PROPERTIES, STARTS_PROPERTIES
 from deploy.cluster.service import Service
 from deploy.release.configuration_warnings import MAX_CONFIGURATION_BYTES
 from deploy.release.migration_warnings import RECIPE_PROGRAM
@@ -20,8 +21,8 @@ IDENTIFYING_SCRIPT_SIGNATURE = b"identify_build"
 """The script of 0.17.1 keeps the last ID that `migrate-once identify` has computed."""
 RUN_PATTERN = re.compile(rf"{RECIPE_PROGRAM}\W+run\b")
 UNIT_FILE_PATTERN = re.compile(r".*/systemd/system/(\w[^/]*[\w@]\.\w+?)(?:\.d/[^/]+\.conf)?")
-REQUIRING_SETTINGS = "Requires|BindsTo"
-STARTING_SETTINGS = f"{REQUIRING_SETTINGS}|Wants|Upholds|Unit|Service"
+REQUIRING_SETTINGS = "|".join(REQUIRES_PROPERTIES)
+STARTING_SETTINGS = "|".join((*STARTS_PROPERTIES, "Unit", "Service"))
 TRIGGER_SUFFIXES = (".path", ".socket", ".timer")
 
 

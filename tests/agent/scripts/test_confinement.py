@@ -107,7 +107,7 @@ def test_nothing_is_created_in_a_missing_or_foreign_or_listed_home(node, home):
 
 
 def test_socket_prepares_the_places_once_for_all_of_its_connections(node):
-    node.write("/etc/systemd/system/echo@any-connection.service")
+    node.write("/etc/systemd/system/echo@any-instance.service")
     node.install('units = ["echo.socket"]', {"echo.socket": "Accept=yes\nTriggers=\n"})
     drop_in = f"/etc/systemd/system/{{}}.d/{CONFINEMENT_DROP_IN}"
     assert "Exec" not in node.read(drop_in.format("echo@.service"))
