@@ -124,6 +124,15 @@ def test_node_still_checks_and_installs_after_the_agent_has_gone_back(node):
     assert_installed_and_checked(node)
 
 
+def test_first_installation_is_resumed_after_the_agent_has_gone_back(node):
+    script = {"setup.sh": "#!/bin/sh\ntest -e /run/repaired\n"}
+    assert node.refuse(TABLE, script, 'setup = ["setup.sh"]').code == "setup_script_failed"
+    go_back_to_released_agent(node)
+    node.write("/run/repaired")
+    node.install(TABLE, script, 'setup = ["setup.sh"]')
+    assert_installed_and_checked(node)
+
+
 @pytest.mark.parametrize("changes", [{"revision": REVISION + 1}, {"future_key": True}])
 def test_installer_leaves_a_newer_description_to_the_published_agent(node, changes):
     node.install_version(make_version(**changes), code=EXIT_EXPLAINED)
