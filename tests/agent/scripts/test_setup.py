@@ -77,7 +77,7 @@ class Node:
             ("/etc/bootstrap", str(self.etc)),
             ("SetupPaths()", f"SetupPaths({str(self.root)!r})"),
             ("time.sleep(pause_seconds)", "print(f'pause of {pause_seconds} s', flush=True)"),
-            ("time.sleep(delay_seconds)", "subprocess.run(['sleep', str(delay_seconds)])"),
+            ("time.sleep(delay_seconds)", "run_program('sleep', str(delay_seconds))"),
         ):
             program = program.replace(original, replacement)
         return program
