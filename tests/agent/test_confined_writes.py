@@ -14,7 +14,7 @@ from agent.reporting.node_status import NodeStatus, decode_node_status, encode_n
 from agent.util.background import BackgroundTasks
 from agent.util.paths import Paths
 from deploy.operations.change.rollout_progress import ProgressLog
-from deploy.operations.lab.rollout import is_write_review_pending
+from deploy.operations.lab.rollout import is_review_pending
 from deploy.status.reading.fetch import parse_json_object
 from deploy.status.reading.node_view import NodeView
 from tests.support.builds import write_tree
@@ -181,8 +181,8 @@ def test_lab_up_waits_until_the_active_node_has_looked(node):
     node.paths.probe.touch()
     for is_pending in (True, False):
         status = replace(node.run(passes=1), node="node1")
-        view = SimpleNamespace(nodes=[status], active="node1")
-        assert is_write_review_pending(view) == is_pending
+        view = SimpleNamespace(active_node=status)
+        assert is_review_pending(view) == is_pending
 
 
 @pytest.mark.parametrize(

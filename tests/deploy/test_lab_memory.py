@@ -14,19 +14,19 @@ from deploy import CommandError
 from deploy.lab import LAB_STATE_DIR
 from deploy.operations.change.rollout_progress import RolloutMonitor
 from deploy.operations.lab import memory_limit
-from deploy.operations.lab.rollout import describe_rollout_failure, follow_rollout
 from deploy.status.explaining.lab_memory import (
     MEMORY_MESSAGE,
     explain_failed_lab_start,
     explain_failed_lab_writes,
 )
-from tests.deploy.support import fake_nodes
+from tests.deploy.support import fake_nodes, lab_rollouts
 from tests.deploy.support.fake_nodes import NODES
-from tests.deploy.test_lab_rollout import make_failed_view, make_view
+from tests.deploy.support.lab_rollouts import make_failed_view, make_view
 from tests.deploy.test_status_screen import fail_units, read_headline, read_status
 from tests.support.messages import raises_naming
 
 cluster = fake_nodes.cluster
+lab_up = lab_rollouts.lab_up
 
 MIB = 1 << 20
 RELEASE = SimpleNamespace(application=SimpleNamespace(version="v2"), generation=2)
@@ -96,19 +96,19 @@ def test_full_disk_is_not_blamed_on_a_roomy_or_unrelated_lab(
     assert MEMORY_MESSAGE not in read_status(cluster)
 
 
-def test_lab_up_stops_waiting_when_the_lab_is_full(set_free_space):
+def test_lab_up_stops_waiting_when_the_lab_is_full(set_free_space, lab_up):
     set_free_space(0)
-    views = repeat(make_view("nobody"), 10)
-    follow_rollout(views, "v2", print)
-    assert list(views)
+    assert lab_up(repeat(make_view("nobody"), 10), "v2")[:2] == (False, 0)
 
 
 @pytest.mark.parametrize(("free_mib", "is_blamed"), [(200, True), (700, False)])
-def test_failed_lab_up_blames_either_memory_or_the_files(set_free_space, free_mib, is_blamed):
+def test_failed_lab_up_blames_either_memory_or_the_files(
+    set_free_space, lab_up, free_mib, is_blamed
+):
     set_free_space(free_mib)
-    text = " ".join(describe_rollout_failure(make_failed_view("v2"), "v2"))
+    text = lab_up([make_failed_view("v2")], "v2").output
     assert (MEMORY_MESSAGE in text) == is_blamed
-    assert ("`publish`" in text) != is_blamed
+    assert ("logs node2" in text) != is_blamed
 
 
 def test_publish_stops_waiting_only_if_the_full_lab_is_its_cluster(set_free_space, tmp_path):

@@ -7,14 +7,14 @@ from agent.data.unlisted import UnlistedData, UnlistedPlace, format_lines_to_pas
 from agent.features.unlisted_data import describe_unlisted_data
 from agent.util.reason import Reason
 from deploy.operations.change import rollout_progress
-from deploy.operations.lab.rollout import describe_rollout_failure, follow_rollout
 from deploy.status.explaining.sharing_steps import explain_stranded_data
 from deploy.status.judging.cluster_view import fetch_cluster_view
 from deploy.status.reading.fetch import load_cluster_endpoints
 from tests.deploy import test_strict_publish
-from tests.deploy.support import fake_cluster
+from tests.deploy.support import fake_cluster, lab_rollouts
 
 cluster = fake_cluster.cluster
+lab_up = lab_rollouts.lab_up
 project = test_strict_publish.project
 
 PATHS = [f"/srv/a-directory-with-a-long-name-{number:02}" for number in range(30)]
@@ -61,18 +61,19 @@ def test_advice_for_an_anonymous_volume_still_fits_after_the_next_start():
 
 
 @pytest.mark.slow
-def test_refused_version_ends_the_wait_and_prints_the_lines(project, monkeypatch):
+def test_refused_version_ends_the_wait_and_prints_the_lines(project, lab_up, monkeypatch):
     monkeypatch.setattr(rollout_progress, "ROLLOUT_TIMEOUT_SECONDS", 3600)
     refuse_on_node2(project)
     assert LINE in project.publish(code=1).splitlines()
     assert LINE in project.cluster.run("status").output.splitlines()
 
     view = fetch_cluster_view(load_cluster_endpoints(project.cluster.state))
-    views = iter([view, view])
-    follow_rollout(views, project.version, print)
-    assert next(views, None), "`lab up` has gone on waiting"
-    assert LINE in describe_rollout_failure(view, project.version)
-    assert LINE not in describe_rollout_failure(view, "another")
+    release = project.cluster.read_release()
+    result = lab_up([view, view], release=release)
+    assert result[:2] == (False, 0)
+    assert result.output.splitlines().count(LINE) == 1
+    other = release._replace(application=release.application._replace(version="another"))
+    assert LINE not in lab_up([view], release=other).output
 
 
 @pytest.mark.slow

@@ -28,6 +28,6 @@ def test_new_version_of_example_app_is_rejected_if_it_answers_502(tmp_path, monk
     Path("VERSION").write_text("2\n")
     assert lab_command.main(arguments, standalone_mode=False) == 1
     output = capsys.readouterr().out
-    assert output.count("The rollout of version 2 ") == 1, output
+    assert output.count("The rollout has stopped") == 1, output
     assert "Commands to try" not in output
     assert shop.read(LOAD_BALANCER_IP) == {1}
