@@ -43,6 +43,7 @@ COMMANDS_BY_TASK = {
         "history": "List the outages, and when and why the active node changed.",
         "logs": "Show the journal of your service and of the cluster.",
         "shell": "Open a root shell or run a command on a node.",
+        "run": "Run a one-off command with the settings of a unit.",
     },
     "Move the active role": {
         "switchover": "Make another node active for a limited time.",
@@ -99,6 +100,7 @@ COMMAND_LOADERS: dict[str, Callable[[], click.Command]] = {
     "plan": lambda: plan.plan_command,
     "publish": lambda: publish.publish_command,
     "recover": lambda: recover.recover_command,
+    "run": lambda: shell.run_command,
     "shell": lambda: shell.shell_command,
     "start": lambda: service.start_command,
     "status": lambda: status.status_command,

@@ -1,5 +1,6 @@
-"""The `shell` and `logs` commands, which reach the nodes of any cluster."""
+"""The `shell`, `run` and `logs` commands, which reach the nodes of any cluster."""
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -11,15 +12,18 @@ from deploy import CommandError
 from deploy.cli.cluster_selection import cluster_option
 from deploy.cli.options import DURATION_TYPE
 from deploy.lab.state import require_root_and_tools
+from deploy.node_programs import one_off_program
 from deploy.operations.nodes.access import (
     EXIT_SSH_FAILED,
     NodeAccessError,
+    find_active_node,
     open_node_access,
     select_nodes,
 )
 from deploy.operations.nodes.journals import print_logs
 
 EMPTY_TMPFS_SOURCE = "cluster-cover"  # As in agent/disk/mounts.py, which Windows cannot import.
+UNIT_NAME_PATTERN = r"[\w:.\\-]+(@[\w:\\-][\w:.@\\-]*)?"  # This excludes templates and wildcards.
 PASSIVE_NOTICE = (
     "This node is passive, so the shared directories are empty here. For the data, use"
     " `active-passive shell active`."
@@ -75,9 +79,51 @@ def shell_command(selector: str, command: tuple[str, ...], state_dir: Path) -> N
         except NodeAccessError as error:
             click.echo(str(error), err=True)
             exit_code = EXIT_SSH_FAILED
-        # Python reports death by a signal as a negative number.
-        exit_codes.append(exit_code if exit_code >= 0 else 128 - exit_code)
+        exit_codes.append(convert_exit_code(exit_code))
     click.get_current_context().exit(max(exit_codes))
+
+
+def convert_exit_code(exit_code: int) -> int:
+    """Return an exit code as a shell has it. Python reports a fatal signal as a negative number."""
+    return exit_code if exit_code >= 0 else 128 - exit_code
+
+
+@click.command("run")
+@click.argument("unit")
+@click.argument("command", metavar="-- COMMAND...", nargs=-1, type=click.UNPROCESSED)
+@cluster_option
+def run_command(unit: str, command: tuple[str, ...], state_dir: Path) -> None:
+    """Run a one-off command with the settings of a unit.
+
+    COMMAND runs on the active node, with the user, directory, environment, secrets and confinement
+    of the service UNIT, which need not be running:
+
+    `active-passive run billing -- python3 manage.py createsuperuser`
+
+    The cluster ends COMMAND before another node takes over. Between `stop` and `start`, COMMAND
+    runs on the node that has the data.
+
+    `run` reaches the node in the same way as `shell`, and no shell interprets COMMAND there. The
+    exit code is that of COMMAND, 128 plus the number of a signal that has ended it, or 255 if the
+    connection is lost.
+    """
+    if not command:
+        raise CommandError("`run` needs a unit and a command, as in `run billing -- id`.")
+    if not re.fullmatch(UNIT_NAME_PATTERN, unit, re.ASCII):
+        raise CommandError(
+            f"{unit!r} is not the name of one unit. Give a name such as `billing` or `worker@1`."
+        )
+    access = open_node_access(state_dir)
+    if access.is_lab:
+        require_root_and_tools()
+    use_terminal = sys.stdin.isatty() and sys.stdout.isatty()
+    exit_code = access.call_with_streams(
+        find_active_node(state_dir, access),
+        one_off_program.run_one_off_command,
+        *(unit, command, use_terminal),
+        use_terminal=use_terminal,
+    )
+    click.get_current_context().exit(convert_exit_code(exit_code))
 
 
 @click.command("logs")

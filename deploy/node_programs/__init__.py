@@ -1,4 +1,6 @@
 """The programs that commands send to a node, and run there as root.
 
-A node receives the source of a single module, so each one may import only the standard library.
+A program arrives together with the modules that it imports from `agent` and from this package. So
+it works whatever agent the node has, even a broken one. The command imports these programs too, so
+they must also load on Windows.
 """

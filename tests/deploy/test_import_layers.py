@@ -192,9 +192,11 @@ def test_election_rules_import_no_io_modules(name):
 
 
 @pytest.mark.parametrize("name", [name for name in MODULES if "node_programs." in name])
-def test_node_program_imports_only_the_standard_library(name):
-    roots = {imported.partition(".")[0] for imported in read_imports(name)}
-    assert roots <= sys.stdlib_module_names
+def test_node_program_imports_only_what_a_node_can_run(name):
+    sent = ("agent", "deploy.node_programs")
+    others = {imported for imported in read_imports(name) if not imported.startswith(sent)}
+    assert {imported.partition(".")[0] for imported in others} <= sys.stdlib_module_names
+    assert "agent.loader" not in read_imports(name)
 
 
 # ---- Defaults

@@ -4,9 +4,9 @@ The operator's own `ssh` and its configuration decide about keys, jump hosts and
 """
 
 import getpass
-import inspect
 import json
 import re
+import secrets
 import shlex
 import subprocess
 import sys
@@ -20,6 +20,7 @@ from typing import IO, Any
 import click
 
 from agent.config.release import Release
+from agent.update.packing import pack_program
 from agent.util.json_codec import from_json
 from deploy import CommandError
 from deploy.azure.resources import ADMIN_USERNAME
@@ -44,10 +45,16 @@ PROGRAM_ARGV = (
     "python3",
     "-I",
     "-c",
-    "import json, sys; text, name, arguments = json.load(sys.stdin); exec(text);"
-    " print(); print(json.dumps(globals()[name](*arguments)))",
+    "import json, sys; text, name, arguments = json.load(sys.stdin); names = {};"
+    " exec(text, names); print(); print(json.dumps(names[name](*arguments)))",
 )
 """Runs a function of a node program. Its result is the last line, after any login banner."""
+STAGED_PROGRAM_ARGV = (
+    *PROGRAM_ARGV[:-1],
+    "import json, os, sys; text, name, arguments = json.load(open(sys.argv[1]));"
+    " os.unlink(sys.argv[1]); names = {}; exec(text, names); sys.exit(names[name](*arguments))",
+)
+"""Does the same with a call from a file, which it removes. The result is the exit code."""
 
 
 class NodeAccessError(CommandError):
@@ -127,6 +134,29 @@ class NodeAccess:
                 return from_json(result_type, json.loads(read_last_line(output)))
             except PARSE_ERRORS as error:
                 raise NodeAccessError(f"{name} sent an answer that cannot be read.") from error
+
+    def call_with_streams(
+        self, name: str, function: Callable[..., int], *arguments: object, use_terminal: bool
+    ) -> int:
+        """Run a function of a node program with this process's streams, and return the exit code.
+
+        The program is too long for a command line, so a first login leaves it in a file. Raise
+        `NodeAccessError` if that login fails.
+        """
+        path = f"/run/active-passive-call-{secrets.token_hex(8)}"
+        with tempfile.TemporaryFile() as errors:
+            if exit_code := self.run(
+                name,
+                ("sh", "-c", 'umask 077; cat > "$0"', path),
+                input=encode_call(function, *arguments),
+                stdout=subprocess.DEVNULL,
+                stderr=errors,
+                timeout=CALL_TIMEOUT_SECONDS,
+            ):
+                raise NodeAccessError(self.explain_failure(name, exit_code, errors))
+        options = ["-t" if use_terminal else "-T"]
+        command = self.build_command(name, (*STAGED_PROGRAM_ARGV, path), options)
+        return subprocess.run(command, check=False).returncode
 
     def explain_failure(self, name: str, exit_code: int, errors: IO[bytes] | None) -> str:
         """Return why a command failed on a node, given the file with its error output, if any."""
@@ -219,10 +249,9 @@ def has_configured_user(address: str) -> bool:
 def encode_call(function: Callable[..., Any], *arguments: object) -> bytes:
     """Return the input with which `PROGRAM_ARGV` runs a function of a node program.
 
-    A node program is a module such as `node_program` that imports only the standard library. The
-    node receives the source of the module that defines `function`.
+    The node receives the module that defines `function`, and all modules that it imports.
     """
-    program = Path(inspect.getfile(function)).read_text(encoding="utf-8")
+    program = pack_program(f"{function.__module__.replace('.', '/')}.py")
     return json.dumps([program, function.__name__, arguments]).encode()
 
 
