@@ -24,9 +24,10 @@ from agent.disk.mounts import (
     try_unmount,
 )
 from agent.disk.path_rules import MOUNT_POINT
-from agent.disk.processes import describe_processes, find_device_users, find_directory_users
+from agent.disk.processes import find_device_users, find_directory_users
 from agent.disk.reservation import DiskError
 from agent.disk.service_units import kill_service, stop_units_ignoring_dependencies
+from agent.util.process_scan import describe_processes
 
 BUSY_WAIT_SECONDS = 2  # A request that a web server is still handling gets this long to finish.
 BUSY_POLL_SECONDS = 0.1

@@ -33,9 +33,10 @@ from agent.disk.mounts import shows_empty_tmpfs, shows_shared_copy
 from agent.disk.new_directories import describe_new_directory, is_surveyed
 from agent.disk.owners import find_owner_mismatches, read_file_owners
 from agent.disk.path_rules import MOUNT_POINT
-from agent.disk.processes import describe_processes, find_users_of_hidden_files
+from agent.disk.processes import find_users_of_hidden_files
 from agent.disk.service_units import DISK_UNIT_NAME, query_units
 from agent.disk.unmount import find_leftover_mount
+from agent.util.process_scan import describe_processes
 from agent.util.refusal import RefusalError
 
 # The agent creates this file once it has seen any node of the cluster run a service.

@@ -99,16 +99,18 @@ def write_atomic(
     sync: bool = False,
     mode: int = 0o644,
     owner: tuple[int, int] | None = None,
+    staged_suffix: str = "tmp",
 ) -> None:
     """Replace a file atomically, so that readers see either the old or the new content.
 
     With `sync`, the new file also survives a power failure. `owner` is a user ID and a group ID.
     Symlinks are not followed, which makes this safe in directories that other users can write to.
+    Programs that may write a file at the same time need different values of `staged_suffix`.
     Raises `OSError`.
     """
     # The agent writes 15 files in each cycle, and pathlib and file objects would double the cost.
     directory, separator, name = os.fspath(path).rpartition("/")
-    staged = f"{directory}{separator}.{name}.tmp"
+    staged = f"{directory}{separator}.{name}.{staged_suffix}"
     data = content.encode() if isinstance(content, str) else content
     try:
         descriptor = _create_staged_file(staged, mode)

@@ -1,8 +1,8 @@
 """The node program that fingerprints a node's accounts, certificates and service configuration.
 
-`NodeAccess.call` runs it as root, so only the standard library is available. Neither the content of
-a file nor a password hash leaves the node. A fingerprint is an HMAC, whose key is used for one
-comparison only. It cannot confirm a guessed password, because the salt stays on the node.
+Neither the content of a file nor a password hash leaves the node. A fingerprint is an HMAC, whose
+key is used for one comparison only. It cannot confirm a guessed password, because the salt stays on
+the node.
 """
 
 import contextlib
@@ -15,7 +15,12 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-ROOT = Path("/")
+from agent.data.mount_table import read_mount_table
+from agent.service.records import linked_units
+from agent.util.paths import Paths
+
+PATHS = Paths()
+ROOT = Path(PATHS.root)
 QUERY_TIMEOUT_SECONDS = 30
 MAX_FILE_BYTES = 1 << 20
 MAX_JOURNAL_ENTRIES = 10_000
@@ -69,7 +74,7 @@ def find_installation_time() -> float:
     """Return when the node last finished installing the service, or else the agent."""
     for flag in ("setup.done", "installed"):
         with contextlib.suppress(FileNotFoundError):
-            return (ROOT / "etc/bootstrap" / flag).stat().st_mtime
+            return (PATHS.config_dir / flag).stat().st_mtime
     return time.time()
 
 
@@ -84,10 +89,8 @@ def find_owners(*patterns: str) -> dict[str, set[str]]:
 
 def list_service_packages() -> set[str]:
     """Return the service's `packages`, the packages that ship its units, and Apache."""
-    description = json.loads(read_start(ROOT / "etc/bootstrap/setup/service.json") or "{}")
-    patterns = []
-    for link in ROOT.glob("etc/systemd/system/active.target.[ruw]*/*.*"):
-        patterns.append("*/systemd/system/" + re.sub(r"@.*\.", "@.", link.name))
+    description = json.loads(read_start(PATHS.config_dir / "setup/service.json") or "{}")
+    patterns = ["*/systemd/system/" + re.sub(r"@.*\.", "@.", name) for name in linked_units(PATHS)]
     unit_owners = find_owners(*patterns).values() if patterns else ()
     return {"apache2", *description.get("packages", ())}.union(*unit_owners)
 
@@ -115,9 +118,7 @@ def find_configuration() -> tuple[set[str], dict[str, str]]:
 
 def list_mount_points() -> list[str]:
     """Return the mount points below /etc, which include the directories on the shared disk."""
-    lines = read_start(ROOT / "proc/self/mountinfo").decode(errors="replace").splitlines()
-    mount_points = [line.split()[4].replace(r"\040", " ") for line in lines]
-    return [path for path in mount_points if path.startswith("/etc/")]
+    return [mount.target for mount in read_mount_table(ROOT) if mount.target.startswith("/etc/")]
 
 
 def is_mounted(path: Path, mount_points: list[str]) -> bool:

@@ -11,7 +11,7 @@ from agent.disk.findings import (
     format_disk_findings,
     read_disk_findings,
 )
-from agent.disk.processes import describe_processes, find_processes
+from agent.util.process_scan import describe_processes, find_processes
 
 
 def test_findings_are_read_as_they_were_written(tmp_path):

@@ -178,7 +178,7 @@ def test_switchover_to_active_node_keeps_the_record_of_a_manual_stop(world):
 def test_status_says_whether_the_stop_command_holds_the_node(world, monkeypatch):
     world.run()
     assert world.read_status()["held_by_stop"] is False
-    monkeypatch.setattr(hold_program, "ROOT", Path(world.paths.root))
+    monkeypatch.setattr(hold_program, "PATHS", world.paths)
     hold_program.write_boot_rule(f"0 {UNIT}")
     world.run()
     assert world.read_status()["held_by_stop"] is True
@@ -192,7 +192,7 @@ STOP = {"node": "node1", "drained": ["node2", "node3"], "held": ["node1", "node2
 @pytest.fixture
 def held(world, monkeypatch):
     """Return node1, to which `stop` has given the data."""
-    monkeypatch.setattr(hold_program, "ROOT", Path(world.paths.root))
+    monkeypatch.setattr(hold_program, "PATHS", world.paths)
     hold_program.write_boot_rule(f"0 {UNIT}")
     world.paths.manually_stopped_units.write_text(f"0 {UNIT}")
     world.adopt_release(world.make_release(drained=STOP["drained"], stop=STOP))

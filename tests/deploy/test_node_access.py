@@ -66,8 +66,8 @@ def test_journal_entry_cannot_control_terminal_or_imitate_another_node(message):
 
 
 def test_agent_reads_the_keys_that_the_operator_installs(tmp_path, monkeypatch):
-    monkeypatch.setattr(node_program, "ROOT", tmp_path)
     paths = Paths(str(tmp_path))
+    monkeypatch.setattr(node_program, "PATHS", paths)
     paths.config_dir.mkdir(parents=True)
     write_keys([bytes.fromhex(key) for key in KEYS[:3]], paths)
     assert node_program.read_keys() == KEYS[:3]

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from agent.protocol.marker import compute_key_id
+from agent.util.paths import Paths
 from deploy.node_programs import node_program
 from deploy.operations.nodes.access import NodeAccess
 from deploy.release.application_files import decrypt_secrets
@@ -36,7 +37,7 @@ class Nodes:
     def call(self, name, function, *arguments):
         if function is self.interrupted_function:
             raise KeyboardInterrupt
-        self.monkeypatch.setattr(node_program, "ROOT", self.directory / name)
+        self.monkeypatch.setattr(node_program, "PATHS", Paths(str(self.directory / name)))
         if function is not node_program.read_progress:
             return function(*arguments)
         key_ids = [compute_key_id(bytes.fromhex(key)) for key in node_program.read_keys()]

@@ -18,7 +18,7 @@ echo "${root##*/}" >> "$NODE_ROOTS/logins"
 [ -d "$root" ] || exit 255
 case $2 in *loader.py*) exit 0 ;; esac
 export DPKG_ADMINDIR="$root/var/lib/dpkg" APT_CONFIG="$root/apt.conf" JOURNAL="$root/journal"
-sed "s|ROOT = Path(..|&$root|" | "$NODE_PYTHON" -I -c "$NODE_PROGRAM" > "$root/answer" || exit
+sed "s|PATHS = Paths(|&'$root'|g" | "$NODE_PYTHON" -I -c "$NODE_PROGRAM" > "$root/answer" || exit
 tee -a "$NODE_ROOTS/answers" < "$root/answer"
 """
 
