@@ -137,7 +137,7 @@ def assert_service_is_undisturbed(lab, computer, starts):
     answer = run(computer, "sh", "-c", "echo $QUEUE $(id -u)", unit="worker@a-b")
     assert answer == (0, f"worker:a-b {worker_id}\n".encode())
     assert run_script(lab, "node1", "test -d /run/web && cat /var/lib/web/starts") == starts
-    leftovers = "ls /run /run/bootstrap /run/systemd/system; cat /etc/bootstrap/service"
+    leftovers = "ls /run /run/bootstrap /run/systemd/system; cat /etc/bootstrap/service || :"
     assert "one-off" not in run_script(lab, "node1", leftovers)
     assert "active-passive-call" not in run_script(lab, "node1", leftovers)
     assert "one-off" not in str(lab.fetch_status("node1"))
