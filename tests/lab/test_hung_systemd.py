@@ -85,7 +85,8 @@ def list_pids(cgroup):
 
 
 def find_systemd(name):
-    (scope,) = (process.find_parent_cgroup() / name).glob("**/init.scope")
+    scopes = (process.find_parent_cgroup() / name).glob("**/init.scope")
+    scope = min(scopes, key=lambda path: len(path.parts))  # A login has a systemd of its own.
     return min(map(int, list_pids(scope)))
 
 
