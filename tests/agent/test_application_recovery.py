@@ -9,8 +9,9 @@ from functools import partial
 
 import pytest
 
+from agent.application.installation import SETUP_GRACE_SECONDS
+from agent.protocol.rollout import UNPROVEN_VERSION
 from deploy.release.signing import encrypt_text
-from tests.agent.support import loader
 from tests.agent.support.world import kill_at_step
 from tests.agent.test_application_update import NEW, OLD, STEP, list_setup_starts
 
@@ -90,8 +91,8 @@ def test_running_first_setup_is_replaced_only_if_it_hangs(world):
     running_flag.touch()
     publish(world, CORRECTED, NEW)
     assert run_and_read_selected_files(world) == OLD
-    assert world.read_marker_for("node1").proven_version != loader.UNPROVEN_VERSION
-    long_ago = time.time() - loader.SETUP_GRACE_SECONDS - 60
+    assert world.read_marker_for("node1").proven_version != UNPROVEN_VERSION
+    long_ago = time.time() - SETUP_GRACE_SECONDS - 60
     os.utime(running_flag, (long_ago, long_ago))
     assert run_and_read_selected_files(world) == NEW
 

@@ -9,12 +9,19 @@ from functools import cache, partial
 
 import pytest
 
-from agent.protocol.rollout_reason import CanaryProblem
+from agent.application.manifest import MAX_DECRYPTION_SECONDS
+from agent.config.timing import HEALTH_ROUND_GAP_SECONDS, derive_timing
+from agent.installer.description import EXIT_EXPLAINED, INSTALLER_NAME
+from agent.protocol.rollout import RolloutStep
+from agent.protocol.rollout_reason import CanaryProblem, SkippedNodes
+from agent.service.records import known_units
 from agent.setup.state import is_version_proven
+from agent.util.files import hash_file
+from agent.util.http_types import CommandTimeoutError
 from deploy.release.signing import encrypt_text
 from deploy.status.explaining.hints import find_remedy
 from deploy.util.checkout import CHECKOUT_DIR
-from tests.agent.support import loader
+from tests.agent.support.patch_agent import patch_agent
 from tests.agent.support.world import kill_at_step
 from tests.support.messages import assert_names
 
@@ -22,7 +29,7 @@ pytestmark = pytest.mark.slow
 
 OLD, NEW = (f"{hashlib.sha256(text).hexdigest()}  setup.sh" for text in (b"old", b"new"))
 
-STEP = loader.RolloutStep(5, 1, "2 0b0b0b0b", 0, "sets up", "node3", None, 1)
+STEP = RolloutStep(5, 1, "2 0b0b0b0b", 0, "sets up", "node3", None, 1)
 
 
 @pytest.fixture
@@ -31,7 +38,7 @@ def world(open_node):
     node = open_node(me="node3")
     (node.paths.config_dir / "setup.done").touch()
     node.paths.setup_checksums.write_text(f"{OLD}\n")
-    build = loader.hash_file(node.paths.agent_file)[:12]
+    build = hash_file(node.paths.agent_file)[:12]
     node.peer_builds = dict.fromkeys(node.peers, (build, True))
     node.set_peer_active(
         "node1", proven_version="1 0a0a0a0a", installed_version="", rollout_step=STEP
@@ -81,9 +88,9 @@ def test_node_reports_progress_of_application_update(world):
     problem = "the unit maria.service does not exist"
     (world.paths.config_dir / "setup.problem").write_text(f"{problem}\n")
     for name, code, is_explained in (
-        (loader.INSTALLER_NAME, loader.EXIT_EXPLAINED, True),
-        (loader.INSTALLER_NAME, 1, False),
-        ("setup.sh", loader.EXIT_EXPLAINED, False),
+        (INSTALLER_NAME, EXIT_EXPLAINED, True),
+        (INSTALLER_NAME, 1, False),
+        ("setup.sh", EXIT_EXPLAINED, False),
     ):
         (world.paths.config_dir / "setup.failed").write_text(f"{name} failed (exit code {code})\n")
         assert (problem in run_and_read_progress(world)[1]) == is_explained
@@ -177,7 +184,7 @@ def test_standby_reports_that_the_rollout_has_passed_it_over(world):
 
 
 def test_standby_whose_setup_hangs_reports_that_it_was_passed_over(world):
-    issue_step(world, 1, state="proven", node=None, reason=loader.SkippedNodes(("node3",)))
+    issue_step(world, 1, state="proven", node=None, reason=SkippedNodes(("node3",)))
     adopt_application(world, NEW)
     run_and_read_progress(world)
     assert run_and_read_standing(world) == (True, None)
@@ -185,12 +192,12 @@ def test_standby_whose_setup_hangs_reports_that_it_was_passed_over(world):
 
 def test_publishing_an_application_extends_vote_duration(world):
     """Otherwise the node with the new version could never become active for its trial."""
-    with_service = loader.derive_timing(*world.timing[:3], stop_seconds=10).promise_seconds
+    with_service = derive_timing(*world.timing[:3], stop_seconds=10).promise_seconds
     run_and_read_progress(world)
     assert world.read_marker_for("node1").promise_seconds < with_service
     adopt_application(world, NEW)
     run_and_read_progress(world)
-    assert loader.known_units(world.paths) == ()
+    assert known_units(world.paths) == ()
     assert world.read_marker_for("node1").promise_seconds == with_service
 
 
@@ -309,16 +316,16 @@ def test_assumed_gap_between_health_check_rounds_covers_interval_of_timer():
     """Otherwise a trial would count a failing health check before the check had time to pass."""
     timer = (CHECKOUT_DIR / "systemd/health.timer").read_text()
     interval_seconds = int(re.search(r"^OnUnitInactiveSec=(\d+)$", timer, re.MULTILINE)[1])
-    assert interval_seconds < loader.HEALTH_ROUND_GAP_SECONDS
+    assert interval_seconds < HEALTH_ROUND_GAP_SECONDS
 
 
 def time_out_decryption():
     """Make every decryption in a run's process time out."""
 
     def time_out(*_, **__):
-        raise loader.CommandTimeoutError("openssl timed out")
+        raise CommandTimeoutError("openssl timed out")
 
-    loader.decrypt_bytes = time_out
+    patch_agent(None, decrypt_bytes=time_out)
 
 
 def test_decryption_that_always_times_out_is_reported_and_still_retried(world):
@@ -327,7 +334,7 @@ def test_decryption_that_always_times_out_is_reported_and_still_retried(world):
     for _ in range(2):
         world.run(prepare=[time_out_decryption])
         codes.append(world.read_status()["codes"]["application_due"]["code"])
-        world.advance_clock(loader.MAX_DECRYPTION_SECONDS)
+        world.advance_clock(MAX_DECRYPTION_SECONDS)
     assert codes == ["application_heard_of", "application_unreadable"]
     world.run()
     world.run()

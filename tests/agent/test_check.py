@@ -4,7 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.agent.support import loader
+from agent.disk.listed_places import UNCONFINED_UNITS_PATH
+from agent.features.apache_check import LEASE_IGNORED_REASON
+from agent.service.records import START_GUARD_DROP_IN_NAME, known_units
 from tests.agent.support.disk_space import fake_disks
 from tests.agent.support.fake_systemd import write_program
 from tests.agent.support.node_warnings import read_warnings
@@ -50,7 +52,7 @@ def test_check_advises_a_reload_only_if_systemd_has_not_loaded_the_guard(node):
     """During a reload, the guard's file is missing for a moment."""
     node.start_as_passive()
     node.join_unit("web.service")
-    guard = node.paths.generator_dir / "web.service.d" / loader.START_GUARD_DROP_IN_NAME
+    guard = node.paths.generator_dir / "web.service.d" / START_GUARD_DROP_IN_NAME
     guard.unlink()
     assert_names(node.run("check").errors, "web.service", "daemon-reload")
 
@@ -130,7 +132,7 @@ def test_check_command_lists_dependencies_that_run_only_on_active_node(node):
 
 
 def test_check_command_names_units_that_are_not_confined(node):
-    notes = Path(node.paths.root, loader.UNCONFINED_UNITS_PATH[1:])
+    notes = Path(node.paths.root, UNCONFINED_UNITS_PATH[1:])
     notes.parent.mkdir(parents=True, exist_ok=True)
     notes.write_text("shop.service is not confined, because it has its own root directory.\n")
     assert_names(node.run("check").journal, "shop.service", "root directory")
@@ -169,7 +171,7 @@ def test_check_command_reports_all_problems_at_once(node):
         ("node2: HTTP", "node3: HTTP", 403),
         ("writer.service",),
         ("disk", "(exit code 3)"),
-        (loader.LEASE_IGNORED_REASON,),
+        (LEASE_IGNORED_REASON,),
         ("apache2ctl",),
         ("system disk",),
         ("writer.service: Command /opt/write is not executable",),
@@ -183,7 +185,7 @@ def test_check_command_reports_all_problems_at_once(node):
 def test_check_command_ignores_blank_lines_in_file_of_unit_names(node):
     node.join_unit("shop.service", "active")
     node.paths.managed_units.write_text("\n  \nworker.service shop.service\n\n")
-    assert loader.known_units(node.paths) == ("shop.service", "worker.service")
+    assert known_units(node.paths) == ("shop.service", "worker.service")
     assert_names(node.run("check").journal, "worker.service", "shop.service")
 
 

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from tests.agent.support import loader
+from agent.util.lock import acquire_agent_lock
 from tests.agent.support.world import INSTANCE
 from tests.support.http_server import Page
 from tests.support.messages import assert_names
@@ -90,7 +90,7 @@ def test_shutdown_hands_over_active_role(world):
 
 def test_second_agent_process_refuses_to_run(world):
     world.start_as_active()
-    with loader.acquire_agent_lock(world.paths, 0):
+    with acquire_agent_lock(world.paths, 0):
         before = world.paths.state.read_text()
         result = world.run()
         assert world.run("--dry-run").code == 0

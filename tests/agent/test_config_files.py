@@ -5,9 +5,16 @@ import os
 
 import pytest
 
-from tests.agent.support import loader
-from tests.agent.support.agent_source import insert_after_definition
-from tests.agent.support.loader import SOURCE, ConfigError
+from agent import ConfigError
+from agent.config import nodes_info
+from agent.config.keys import read_key
+from agent.config.settings import AgentSettings, read_agent_settings
+from agent.config.timing import MAX_CLOCK_DRIFT, MAX_CLOCK_SLEW, derive_timing
+from agent.reporting.failure_status import format_public_error
+from agent.runtime.effective_settings import load_effective_settings
+from agent.update.install import replace_conf_values
+from agent.util.paths import Paths
+from tests.agent.support.agent_source import SOURCE, insert_after_definition
 from tests.support.messages import assert_names
 
 # ---- Settings
@@ -19,7 +26,7 @@ from tests.support.messages import assert_names
 def test_default_election_interval_is_derived_from_timer_interval(tmp_path, period, cycle_seconds):
     path = tmp_path / "loader.conf"
     path.write_text(f"[loader]\nperiod_seconds = {period}\npause_seconds = 0\n")
-    assert loader.read_agent_settings(path).timing == loader.derive_timing(period, cycle_seconds, 0)
+    assert read_agent_settings(path).timing == derive_timing(period, cycle_seconds, 0)
 
 
 LINE_STYLES = {
@@ -37,12 +44,12 @@ LINE_STYLES = {
 def test_comments_and_pasted_spaces_do_not_change_settings(tmp_path, style, separator):
     lines = ["[loader]", "", f"bootstrap_url{separator}http://w/b/", f"start_seconds{separator}90"]
     text = "\n".join(map(style.format, lines))
-    published_text = loader.replace_conf_values(text, {"start_seconds": 300})
+    published_text = replace_conf_values(text, {"start_seconds": 300})
     path = tmp_path / "loader.conf"
     for content, seconds in ((text, 90), (published_text, 300)):
         path.write_text(content, encoding="utf-8")
-        expected = loader.AgentSettings(bootstrap_url="http://w/b", start_seconds=seconds)
-        assert loader.read_agent_settings(path) == expected
+        expected = AgentSettings(bootstrap_url="http://w/b", start_seconds=seconds)
+        assert read_agent_settings(path) == expected
     assert style.format(lines[2]).rstrip() in published_text
 
 
@@ -51,7 +58,7 @@ def test_comments_and_pasted_spaces_do_not_change_settings(tmp_path, style, sepa
 def test_release_url_keeps_its_own_punctuation(tmp_path, url, style):
     path = tmp_path / "loader.conf"
     path.write_text(f"[loader]\nbootstrap_url = {style.format(url)}\n", encoding="utf-8")
-    assert loader.read_agent_settings(path).bootstrap_url == url
+    assert read_agent_settings(path).bootstrap_url == url
 
 
 WRONG_SETTINGS = {
@@ -112,7 +119,7 @@ def test_invalid_settings_error_names_file_and_value(tmp_path, content, facts):
     else:
         path.write_bytes(content if isinstance(content, bytes) else content.encode())
     with pytest.raises(ConfigError) as refused:
-        loader.read_agent_settings(path)
+        read_agent_settings(path)
     message = str(refused.value)
     assert message.startswith(f"{path}: ")
     assert_names(message, *facts)
@@ -131,10 +138,10 @@ ALL_TIMINGS = [
 
 def test_all_valid_timings_satisfy_protocol_inequalities():
     """The constraints are explained in docs/protocol.md section 2."""
-    rho = loader.MAX_CLOCK_DRIFT
-    slew = loader.MAX_CLOCK_SLEW
+    rho = MAX_CLOCK_DRIFT
+    slew = MAX_CLOCK_SLEW
     for settings in ALL_TIMINGS:
-        times = loader.derive_timing(*settings)
+        times = derive_timing(*settings)
         (_, cycle_seconds, pause, _) = settings
         lease_seconds = times.lease_seconds
         promise_seconds = times.promise_seconds
@@ -159,18 +166,18 @@ def test_all_valid_timings_satisfy_protocol_inequalities():
 
 
 def test_configuring_a_service_extends_vote_duration(tmp_path):
-    paths = loader.Paths(str(tmp_path))
+    paths = Paths(str(tmp_path))
     paths.loader_conf.parent.mkdir(parents=True)
     paths.loader_conf.write_text("[loader]\nlook_seconds = 20\nstop_seconds = 5\n")
-    without_key = loader.derive_timing(20, 20, 5)
+    without_key = derive_timing(20, 20, 5)
     paths.agent_unit.parent.mkdir(parents=True)
-    assert loader.load_effective_settings(paths, None).timing == without_key
+    assert load_effective_settings(paths, None).timing == without_key
     joined = paths.agent_unit.parent / "active.target.wants"
     joined.mkdir()
-    assert loader.load_effective_settings(paths, None).timing == without_key
+    assert load_effective_settings(paths, None).timing == without_key
     (joined / "writer.service").symlink_to("nowhere")
-    times = loader.load_effective_settings(paths, None).timing
-    assert times == loader.derive_timing(20, 20, 5, 5)
+    times = load_effective_settings(paths, None).timing
+    assert times == derive_timing(20, 20, 5, 5)
     assert 1.5 < times.promise_seconds - without_key.promise_seconds < 1.7
 
 
@@ -248,11 +255,11 @@ WRONG_NODES = {
 @pytest.mark.parametrize(("content", "facts"), WRONG_NODES.values(), ids=WRONG_NODES)
 def test_invalid_node_list_error_names_the_entry(content, facts, tmp_path):
     text = content if isinstance(content, str) else json.dumps(content)
-    paths = loader.Paths(str(tmp_path))
+    paths = Paths(str(tmp_path))
     paths.config_dir.mkdir(parents=True)
     paths.nodes_info.write_text(text)
     with pytest.raises(ConfigError) as refused:
-        loader.read_nodes(paths)
+        nodes_info.read_nodes(paths)
     message = str(refused.value)
     assert message.startswith(f"{paths.nodes_info}: ")
     assert_names(message, *facts)
@@ -375,11 +382,11 @@ def test_agent_failure_does_not_refresh_status_timestamp(world):
 
 
 def test_public_error_names_only_files_and_settings_that_the_agent_defines(world):
-    paths = loader.Paths(world.root)
+    paths = Paths(world.root)
 
     def publish(**attributes):
-        error = loader.ConfigError(f"{paths.loader_conf}: cluster_port = hunter2", **attributes)
-        return loader.format_public_error(paths, error)
+        error = ConfigError(f"{paths.loader_conf}: cluster_port = hunter2", **attributes)
+        return format_public_error(paths, error)
 
     assert str(world.root) not in publish()
     assert publish(path=world.root / "hunter2") == publish()
@@ -429,5 +436,5 @@ def test_invalid_cluster_key_is_rejected(tmp_path, content, facts):
     path = tmp_path / "cluster.key"
     path.write_bytes(content)
     with pytest.raises(ConfigError) as refused:
-        loader.read_key(path)
+        read_key(path)
     assert_names(refused.value, f"{path}: ", *facts)

@@ -8,11 +8,27 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.agent.support import loader
-from tests.agent.support.agent_source import insert_after_definition
-from tests.agent.support.loader import SOURCE
+from agent.config.release import load_current_release
+from agent.config.timing import derive_timing
+from agent.features.notification_state import (
+    ALERT_DELAY_SECONDS,
+    MAX_WEBHOOK_BACKOFF_SECONDS,
+    create_notification_state,
+    record_unconfirmed_delivery,
+)
+from agent.features.periodic_check import MAX_CHECK_SECONDS, PeriodicCheck
+from agent.protocol.local_status import SoftwareStatus
+from agent.protocol.rank import Tier
+from agent.protocol.state import create_initial_state
+from agent.protocol.state_store import save_promise_duration
+from agent.reporting.history import record_history_event
+from agent.util.background import BackgroundTasks
+from agent.util.clocks import read_boot_clock
+from agent.util.node_warning import NodeWarning
+from tests.agent.support.agent_source import SOURCE, insert_after_definition
 from tests.agent.support.node_warnings import read_warnings
 from tests.agent.support.notifications import configure_webhook, list_messages, run_periods
+from tests.agent.support.patch_agent import agent_clock
 from tests.agent.test_self_update import (
     RESTARTED,
     passes_trial,
@@ -109,7 +125,7 @@ def test_links_to_dead_share_only_cause_warning(world):
     dead = Path("/", "x" * 300)
     (world.paths.config_dir / "health.d").mkdir(exist_ok=True)
     (world.paths.config_dir / "health.d/share").symlink_to(dead)
-    world.paths.health.write_text(f"{loader.read_boot_clock():.2f} 0 5 0\n\n")
+    world.paths.health.write_text(f"{read_boot_clock():.2f} 0 5 0\n\n")
     world.paths.agent_unit.with_name(UNIT).symlink_to(dead)
     (world.paths.runtime_dir / "SkippedHealthChecksFeature.json").unlink()
     run_periods(world, 2)
@@ -122,26 +138,26 @@ def test_links_to_dead_share_only_cause_warning(world):
 def test_check_that_hangs_causes_warning(world):
     break_function(world, "find_missing_files", "time.wait(float('inf'))")
     run_periods(world)
-    world.advance_clock(loader.MAX_CHECK_SECONDS)
+    world.advance_clock(MAX_CHECK_SECONDS)
     run_periods(world)
     assert "RequiredFilesFeature" in read_warnings(world)["task_hangs"]["message"]
 
 
 def test_check_that_outlasts_its_pass_counts_in_the_next_one(world):
     """With one cycle per period, a pass ends right after it has started the checks."""
-    warning = loader.NodeWarning("example", "the check has found something", "repair it")
+    warning = NodeWarning("example", "the check has found something", "repair it")
     may_finish = threading.Event()
 
-    class SlowCheck(loader.PeriodicCheck):
+    class SlowCheck(PeriodicCheck):
         def find_warnings(self):
             may_finish.wait(60)
             return [warning]
 
     settings = SimpleNamespace(timing=SimpleNamespace(optional_wait_seconds=0))
     node = SimpleNamespace(paths=world.paths, settings=settings)
-    result = SimpleNamespace(context=SimpleNamespace(software=loader.SoftwareStatus()))
+    result = SimpleNamespace(context=SimpleNamespace(software=SoftwareStatus()))
     world.paths.runtime_dir.mkdir(parents=True, exist_ok=True)
-    background = loader.BackgroundTasks()
+    background = BackgroundTasks()
     first_pass = SlowCheck(node, background, 0)
     first_pass.after_cycle(result)
     first_pass.finish_run()
@@ -149,7 +165,7 @@ def test_check_that_outlasts_its_pass_counts_in_the_next_one(world):
     first_pass.checker.result(60)
 
     may_finish.clear()
-    world.advance_clock(loader.MAX_CHECK_SECONDS + 1)
+    world.advance_clock(MAX_CHECK_SECONDS + 1)
     second_pass = SlowCheck(node, background, 0)
     second_pass.after_cycle(result)
     warnings = [*second_pass.list_warnings(result)]
@@ -169,14 +185,14 @@ def lose_sight_of_service(world):
     assert world.is_active
     break_function(world, "query_units", "raise ArithmeticError")
     run_periods(world, 2)
-    assert world.read_marker_for("node2").rank.tier == loader.Tier.NORMAL
+    assert world.read_marker_for("node2").rank.tier == Tier.NORMAL
     run_periods(world, 3)
 
 
 @pytest.mark.slow
 def test_node_that_cannot_query_service_hands_over_to_fit_peer(world):
     lose_sight_of_service(world)
-    assert world.read_marker_for("node2").rank.tier == loader.Tier.LAST_RESORT_ACTIVE
+    assert world.read_marker_for("node2").rank.tier == Tier.LAST_RESORT_ACTIVE
     world.set_peer_voting("node2", is_candidate=True)
     run_periods(world, 2)
     assert not world.is_active
@@ -218,7 +234,7 @@ def test_unknown_state_does_not_move_service_that_operator_has_stopped(world):
     break_function(world, "query_units", "raise ArithmeticError")
     run_periods(world, 10)
     assert "service_unknown" in read_warnings(world)
-    assert world.read_marker_for("node2").rank.tier == loader.Tier.NORMAL
+    assert world.read_marker_for("node2").rank.tier == Tier.NORMAL
 
 
 @pytest.mark.slow
@@ -234,7 +250,7 @@ def test_unknown_state_moves_stopped_timer_only_if_service_has_a_server(world, h
     run_periods(world)
     break_function(world, "query_units", "raise ArithmeticError")
     run_periods(world, 10)
-    offers_role = world.read_marker_for("node2").rank.tier == loader.Tier.LAST_RESORT_ACTIVE
+    offers_role = world.read_marker_for("node2").rank.tier == Tier.LAST_RESORT_ACTIVE
     assert offers_role == has_server
 
 
@@ -250,7 +266,7 @@ def test_new_agent_with_contained_error_fails_each_trial(node3, name):
     configure_webhook(node3)
     old = node3.paths.agent_file.read_text()
     faulty = replace_function(node3, name, "raise KeyError")
-    webhook = loader.load_current_release(node3.paths).encrypted_webhook_url
+    webhook = load_current_release(node3.paths).encrypted_webhook_url
     node3.publish(node3.make_release(faulty, notify=webhook))
     for _ in range(2):  # The errors of the first attempt must not excuse those of the second.
         run_until_installed(node3, faulty)
@@ -307,7 +323,7 @@ def test_warning_of_passive_node_reaches_webhook_once_even_if_it_flickers(node2)
     run_periods(node2, 2)
     assert list_messages(node2) == []
     for _ in range(2):
-        node2.advance_clock(loader.ALERT_DELAY_SECONDS)
+        node2.advance_clock(ALERT_DELAY_SECONDS)
         run_periods(node2, 3)
         remedy = read_warnings(node2)["health_check_not_run"]["remedy"]
         check.unlink()
@@ -321,9 +337,9 @@ def test_warning_of_passive_node_reaches_webhook_once_even_if_it_flickers(node2)
 
 
 def test_webhook_backoff_does_not_overflow():
-    state = loader.create_notification_state()._replace(failure_count=10**6)
-    delay_seconds = loader.record_unconfirmed_delivery(state, 20, now=0).retry_at
-    assert delay_seconds == loader.MAX_WEBHOOK_BACKOFF_SECONDS
+    state = create_notification_state()._replace(failure_count=10**6)
+    delay_seconds = record_unconfirmed_delivery(state, 20, now=0).retry_at
+    assert delay_seconds == MAX_WEBHOOK_BACKOFF_SECONDS
 
 
 # ---- Files
@@ -346,18 +362,18 @@ def test_steady_agent_writes_nothing_to_etc(world):
 
 @pytest.mark.parametrize("stop_seconds", range(1, 60, 7))
 def test_unchanged_promise_duration_is_not_written_again(world, stop_seconds):
-    timing = loader.derive_timing(20, 2, 5, stop_seconds)
-    state = loader.create_initial_state("boot", 0, timing)
-    loader.save_promise_duration(world.paths, state, timing, 1000)
+    timing = derive_timing(20, 2, 5, stop_seconds)
+    state = create_initial_state("boot", 0, timing)
+    save_promise_duration(world.paths, state, timing, 1000)
     os.utime(world.paths.promise_duration, (0, 0))
-    loader.save_promise_duration(world.paths, state, timing, 1000)
+    save_promise_duration(world.paths, state, timing, 1000)
     assert world.paths.promise_duration.stat().st_mtime == 0
 
 
 def test_invalid_byte_in_history_loses_only_its_line(world):
     world.paths.history.parent.mkdir(parents=True)
     for _ in range(3):
-        loader.record_history_event(world.paths, "killed", loader.time.time(), "why")
+        record_history_event(world.paths, "killed", agent_clock().time(), "why")
     first, second, third = world.paths.history.read_bytes().splitlines(keepends=True)
     world.paths.history.write_bytes(first + second.replace(b"why", b"w\xe9y") + b"\0\0" + third)
     run_periods(world)
@@ -371,4 +387,4 @@ def test_release_is_accepted_from_site_with_empty_etag(world):
     world.publish(release)
     world.serve_release_file("release.json", Page(json.dumps(release), headers={"ETag": ""}))
     run_periods(world)
-    assert loader.load_current_release(world.paths).generation == 1
+    assert load_current_release(world.paths).generation == 1

@@ -11,7 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.agent.support import loader
+from agent.config.identity import Identity
+from agent.config.timing import compute_remaining_run_seconds, derive_timing
+from agent.protocol.rank import Tier
+from agent.rules.role import PROBE_GONE_REASON
+from agent.runtime.effective_settings import load_effective_settings
+from agent.runtime.executor import create_executor
+from agent.service.systemd import ACTIVE_TARGET, STOP_UNIT
+from agent.util import clocks
+from tests.agent.support.patch_agent import agent_clock
 from tests.support.http_server import CLOSES, NOT_FOUND, SILENT, Page
 
 pytestmark = pytest.mark.slow
@@ -47,7 +55,7 @@ def record_cycles(world, seen=lambda: None, peer="node3"):
     cycles = []
 
     def record():
-        phase = loader.time.time() % PERIOD
+        phase = agent_clock().time() % PERIOD
         if not cycles or phase // CYCLE > cycles[-1][0] // CYCLE:
             cycles.append((phase, seen()))
 
@@ -90,8 +98,8 @@ REMAINING_SECONDS = {
     ("cycle_seconds", "phase", "left"), REMAINING_SECONDS.values(), ids=REMAINING_SECONDS
 )
 def test_agent_loop_ends_before_next_one_is_due(cycle_seconds, phase, left):
-    times = loader.derive_timing(PERIOD, cycle_seconds, 0)
-    assert loader.compute_remaining_run_seconds(times, 1_800_000_000 + phase) == pytest.approx(left)
+    times = derive_timing(PERIOD, cycle_seconds, 0)
+    assert compute_remaining_run_seconds(times, 1_800_000_000 + phase) == pytest.approx(left)
 
 
 def test_agent_loop_ends_on_time_despite_late_start(world):
@@ -136,7 +144,7 @@ def test_loss_of_peer_is_logged_immediately(passive):
     honest = passive.cloud.site(passive.hosts["node3"]).pages["/node2.html"]
 
     def node3(asked):
-        return CLOSES if loader.time.time() % PERIOD > 7.9 else honest(asked)
+        return CLOSES if agent_clock().time() % PERIOD > 7.9 else honest(asked)
 
     passive.serve_marker("node3", node3)
     result = passive.run()
@@ -236,13 +244,13 @@ def test_service_start_aborted_by_fencing_is_not_a_service_failure(node):
 
     def fence():
         node.paths.lease_until.write_text("0\n")
-        node.systemd.start(loader.STOP_UNIT)
+        node.systemd.start(STOP_UNIT)
         node.systemd.state_after_start = "active"
 
     node.systemd.state_after_start = "activating"
     run_in_cycle(node, 3, fence)
     node.run()
-    assert node.read_state()["trouble"] == loader.PROBE_GONE_REASON.message
+    assert node.read_state()["trouble"] == PROBE_GONE_REASON.message
 
 
 def test_service_start_is_retried_after_systemd_has_refused_it(node):
@@ -267,25 +275,25 @@ def test_timed_out_service_start_is_retried_in_next_agent_loop(node):
 
 
 def test_stopping_service_cancels_its_pending_start(node):
-    settings = loader.load_effective_settings(node.paths, None)
-    executor, _ = loader.create_executor(loader.Identity("node1", ""), settings, None, node.paths)
+    settings = load_effective_settings(node.paths, None)
+    executor, _ = create_executor(Identity("node1", ""), settings, None, node.paths)
     node.systemd.verbs_to_refuse = ["start"]
-    executor.service.start_service(7, loader.read_raw_clock() + 5)
+    executor.service.start_service(7, clocks.read_raw_clock() + 5)
     assert executor.service.collect_start()
     assert executor.service.pending_start_term == 7
     assert node.paths.start_allowed_flag.exists()
-    node.systemd.start(loader.STOP_UNIT)
-    executor.service.start_service(7, loader.read_raw_clock() + 5)
+    node.systemd.start(STOP_UNIT)
+    executor.service.start_service(7, clocks.read_raw_clock() + 5)
     assert executor.service.collect_start()
     assert not node.paths.start_allowed_flag.exists()
-    assert node.systemd.units[loader.ACTIVE_TARGET] == "inactive"
+    assert node.systemd.units[ACTIVE_TARGET] == "inactive"
 
 
 def test_service_counts_as_stopped_if_node_is_demoted_before_it_starts(node):
-    settings = loader.load_effective_settings(node.paths, None)
-    executor, _ = loader.create_executor(loader.Identity("node1", ""), settings, None, node.paths)
+    settings = load_effective_settings(node.paths, None)
+    executor, _ = create_executor(Identity("node1", ""), settings, None, node.paths)
     node.systemd.verbs_to_refuse = ["start"]
-    executor.service.start_service(7, loader.read_raw_clock() + 5)
+    executor.service.start_service(7, clocks.read_raw_clock() + 5)
     executor.poll_peers(frozenset())
     assert executor.service.status.state == "changing"
     executor.demote("no majority")
@@ -303,7 +311,7 @@ def test_misconfigured_unit_is_logged_only_once(open_node):
     node.join_unit(apache, "active")
     node.systemd.properties[apache] = {
         "DropInPaths": str(drop_in),
-        "WantedBy": loader.ACTIVE_TARGET,
+        "WantedBy": ACTIVE_TARGET,
     }
     journals = []
     for _ in range(2):
@@ -438,14 +446,14 @@ def test_node_lowers_its_election_priority_if_local_apache_answers_403(world, na
     cycles = record_cycles(world, lambda: world.read_marker_for("node3").rank.tier)
     result = world.run()
     assert any("403" in line and name in line for line in result.log)
-    assert loader.Tier.LAST_RESORT_ACTIVE in {tier for _, tier in cycles}
+    assert Tier.LAST_RESORT_ACTIVE in {tier for _, tier in cycles}
 
 
 def test_single_error_from_local_apache_does_not_lower_election_priority(world):
     asked = refuse_own_page(world, "/status.json", 1)
     cycles = record_cycles(world, lambda: world.read_marker_for("node3").rank.tier)
     world.run()
-    assert {tier for _, tier in cycles[1:]} == {loader.Tier.NORMAL}
+    assert {tier for _, tier in cycles[1:]} == {Tier.NORMAL}
     assert len(asked) == 2  # The check stops after one success.
 
 

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from tests.agent.support import loader
+from tests.agent.support.patch_agent import agent_clock
 from tests.agent.support.world import enter_mount_namespace
 from tests.support.messages import assert_names
 
@@ -31,7 +31,7 @@ def run_in_mount_namespace(world, prepare):
 
 def test_lease_is_not_extended_when_disk_is_full(world):
     world.start_as_active()
-    end = loader.time.time() + world.timing.lease_seconds
+    end = agent_clock().time() + world.timing.lease_seconds
     result = run_in_mount_namespace(world, 'full "$html"')
     lines = result.journal.splitlines()
     (reason,) = [line for line in lines if line.startswith("active: ")]

@@ -6,7 +6,8 @@ import os
 
 import pytest
 
-from tests.agent.support import loader
+from agent.features.disk_space import MAX_MEASUREMENT_AGE_SECONDS
+from agent.util.files import overwrite_in_place
 from tests.agent.support.disk_space import fake_disks
 from tests.agent.support.node_warnings import read_warnings
 from tests.support.messages import assert_names
@@ -50,7 +51,7 @@ def test_full_shared_disk_is_still_reported_after_the_node_has_given_it_up(node,
     if ending == "peer serves":
         node.set_peer_active("node2")
     else:
-        node.advance_clock(loader.MAX_MEASUREMENT_AGE_SECONDS)
+        node.advance_clock(MAX_MEASUREMENT_AGE_SECONDS)
     node.run(prepare=[fake_disks()])
     assert not read_warnings(node)
 
@@ -83,5 +84,5 @@ def test_status_page_names_full_system_disk_although_no_file_can_be_created(node
 def test_page_that_is_overwritten_in_place_keeps_nothing_of_a_longer_one(tmp_path):
     page = tmp_path / "status.json"
     page.write_text(json.dumps({"reason": "long" * 100}))
-    loader.overwrite_in_place(page, "{}")
+    overwrite_in_place(page, "{}")
     assert page.read_text() == "{}"

@@ -6,14 +6,22 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.agent.support import loader
+from agent.application.state import ApplicationState
+from agent.config.settings import AgentSettings
+from agent.fitness.application_update import ApplicationUpdateFeature
+from agent.service.evaluate import evaluate_service
+from agent.service.forgotten_units import find_forgotten_units
+from agent.service.records import ServiceRecord
+from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT, STOP_UNIT, Unit
+from agent.util.paths import DROPPED_DROP_IN
+from tests.agent.support.patch_agent import patch_agent
 from tests.protocol.support.rollouts import ImmediateWorker
 from tests.support.messages import assert_names
 
-TARGET = loader.ACTIVE_TARGET
+TARGET = ACTIVE_TARGET
 DROPPED = {
     "PartOf": TARGET,
-    "DropInPaths": f"/etc/systemd/system.control/worker.service.d/{loader.DROPPED_DROP_IN}",
+    "DropInPaths": f"/etc/systemd/system.control/worker.service.d/{DROPPED_DROP_IN}",
 }
 
 
@@ -21,7 +29,7 @@ def evaluate(web, worker):
     """Return the status of a running web server next to a dropped worker and its queue."""
     properties = {
         TARGET: {"ActiveState": "active", "Wants": "web.service"},
-        loader.STOP_UNIT: {},
+        STOP_UNIT: {},
         "web.service": {"ActiveState": "active", "WantedBy": TARGET, **web},
         "worker.service": {"WantedBy": "multi-user.target", "Wants": "queue.service"}
         | DROPPED
@@ -29,11 +37,11 @@ def evaluate(web, worker):
         "queue.service": {"WantedBy": "worker.service"},
     }
     units = {
-        name: loader.Unit({"Id": name, "LoadState": "loaded", "ActiveState": "inactive", **values})
+        name: Unit({"Id": name, "LoadState": "loaded", "ActiveState": "inactive", **values})
         for name, values in properties.items()
     }
-    record = loader.ServiceRecord(start_allowed=True, started_units=("worker.service",))
-    return loader.evaluate_service(units, record)
+    record = ServiceRecord(start_allowed=True, started_units=("worker.service",))
+    return evaluate_service(units, record)
 
 
 @pytest.mark.parametrize("worker", [{}, {"ActiveState": "failed"}, {"Requires": "web.service"}])
@@ -51,7 +59,7 @@ def test_failure_of_removed_unit_is_reported_if_service_still_requires_it():
 def test_check_command_does_not_advise_enabling_unit_removed_by_update(world):
     world.paths.agent_unit.with_name("worker.service").write_text(f"[Unit]\nPartOf={TARGET}\n")
     assert "add-wants" in world.run("check").errors
-    drop_in = world.paths.dropped_units_dir / "worker.service.d" / loader.DROPPED_DROP_IN
+    drop_in = world.paths.dropped_units_dir / "worker.service.d" / DROPPED_DROP_IN
     drop_in.parent.mkdir(parents=True)
     drop_in.touch()
     assert "add-wants" not in world.run("check").errors
@@ -62,14 +70,14 @@ def find_forgotten(world, monkeypatch):
     """Return a function that installs worker.service, and lists the units that nothing starts."""
     world.join_unit("web.service", "active")
     world.paths.setup_checksums.touch()
-    monkeypatch.setattr(loader, "run_systemd_command", world.systemd.execute)
+    patch_agent(monkeypatch, run_systemd_command=world.systemd.execute)
 
     def install_and_find(owner=TARGET, **properties):
         unit_file = world.paths.agent_unit.with_name("worker.service")
         unit_file.write_text(f"[Unit]\nPartOf={owner}\n")
         os.utime(unit_file, (0, 0))  # tar restores the modification time.
         world.systemd.properties["worker.service"] = properties
-        return loader.find_forgotten_units(world.paths)
+        return find_forgotten_units(world.paths)
 
     return install_and_find
 
@@ -100,7 +108,7 @@ def test_unit_file_of_earlier_version_is_not_reported_as_disabled(world, find_fo
 
 
 def test_units_not_shipped_by_application_are_not_reported_as_disabled(world, find_forgotten):
-    world.paths.agent_unit.with_name(loader.DISK_UNIT).write_text(f"[Unit]\nPartOf={TARGET}\n")
+    world.paths.agent_unit.with_name(DISK_UNIT).write_text(f"[Unit]\nPartOf={TARGET}\n")
     optional = Path(world.paths.root, "lib/systemd/system/web-tcp.socket")
     optional.parent.mkdir(parents=True, exist_ok=True)
     optional.write_text("[Unit]\nPartOf=web.service\n")
@@ -110,9 +118,9 @@ def test_units_not_shipped_by_application_are_not_reported_as_disabled(world, fi
 def test_canary_fails_if_new_version_ships_unit_that_nothing_starts(world, find_forgotten):
     find_forgotten()
     background = SimpleNamespace(create_worker=lambda _: ImmediateWorker())
-    executor = SimpleNamespace(paths=world.paths, settings=loader.AgentSettings())
-    feature = loader.ApplicationUpdateFeature(executor, background, 0)
-    starting = loader.ApplicationState("2", proven_version="")
+    executor = SimpleNamespace(paths=world.paths, settings=AgentSettings())
+    feature = ApplicationUpdateFeature(executor, background, 0)
+    starting = ApplicationState("2", proven_version="")
     assert feature.reject_forgotten_units(starting) == starting
     state = feature.reject_forgotten_units(starting._replace(serving_since=1.0))
     assert_names(state.failure_reason, "worker.service")

@@ -5,11 +5,20 @@ that it names, and must fail for them.
 """
 
 import time
+from dataclasses import replace
 
 import pytest
 
-from tests.agent.support import loader
-from tests.agent.support.patch_agent import AGENT_GLOBALS, IMPORTED_AGENT, patch_agent
+from agent.config.identity import Identity
+from agent.config.settings import read_agent_settings
+from agent.protocol.state import RolePhase
+from agent.rules.effects import Demote, ExtendLease, RenewLease, SaveState
+from agent.runtime import keeper
+from agent.runtime.executor import create_executor
+from agent.runtime.keeper import is_lease_revoked, is_lease_valid
+from agent.util import clocks
+from agent.util.clocks import read_boot_clock
+from tests.agent.support.patch_agent import AGENT_GLOBALS, IMPORTED_AGENT, agent_clock, patch_agent
 from tests.protocol.simulator.agents import (
     compile_statements,
     find_missing_globals,
@@ -31,23 +40,23 @@ class Node:
         self.world = world
         self.paths = world.paths
         self.monkeypatch = monkeypatch
-        settings = loader.read_agent_settings(self.paths.loader_conf)
-        identity = loader.Identity("node1", "")
-        self.executor, self.state = loader.create_executor(identity, settings, None, self.paths)
-        self.set_role(loader.RolePhase.STARTING)
+        settings = read_agent_settings(self.paths.loader_conf)
+        identity = Identity("node1", "")
+        self.executor, self.state = create_executor(identity, settings, None, self.paths)
+        self.set_role(RolePhase.STARTING)
 
     def set_role(self, role):
-        self.executor.execute(loader.SaveState(loader.replace(self.state, role=role, term=TERM)))
+        self.executor.execute(SaveState(replace(self.state, role=role, term=TERM)))
 
     def renew(self, *, create_probe=False, seconds=LEASE_SECONDS):
         """Ask for a lease that ends in `seconds`, and return whether the node has it."""
-        fence_at = loader.read_raw_clock() + seconds
-        effect = loader.RenewLease(fence_at, loader.time.time() + seconds, create_probe)
+        fence_at = clocks.read_raw_clock() + seconds
+        effect = RenewLease(fence_at, agent_clock().time() + seconds, create_probe)
         return self.executor.execute(effect).succeeded
 
     def promote(self):
         assert self.renew(create_probe=True)
-        self.set_role(loader.RolePhase.SERVING)
+        self.set_role(RolePhase.SERVING)
 
     def fence(self):
         """Do to the files what the keeper does when the lease ends."""
@@ -57,22 +66,22 @@ class Node:
 
     def after_lease_is_written(self, event):
         """Make something happen between the writing of the lease and the executor's next step."""
-        write = loader.write_probe_expiry
-        self.monkeypatch.setattr(
-            loader, "write_probe_expiry", lambda *arguments: (write(*arguments), event())
+        write = keeper.write_probe_expiry
+        patch_agent(
+            self.monkeypatch, write_probe_expiry=lambda *arguments: (write(*arguments), event())
         )
 
     def assert_lease_ends_in(self, seconds):
         assert self.paths.lease.exists()
         assert self.paths.lease_until.exists()
-        remaining_seconds = self.world.read_lease_end() - loader.read_boot_clock()
+        remaining_seconds = self.world.read_lease_end() - read_boot_clock()
         assert remaining_seconds == pytest.approx(seconds, abs=0.02)
-        expiry = time.gmtime(loader.time.time() + seconds)
+        expiry = time.gmtime(agent_clock().time() + seconds)
         assert self.paths.lease_until.read_text() == time.strftime("%Y%m%d%H%M%S", expiry)
 
     def is_served(self):
         """Return whether Apache would pass the load balancer's probe."""
-        return self.paths.probe.exists() and loader.is_lease_valid(self.paths)
+        return self.paths.probe.exists() and is_lease_valid(self.paths)
 
 
 def catches(*mutations):
@@ -192,7 +201,7 @@ def rules_observe_that_node_was_fenced(node):
 def lease_is_not_extended_after_fencing(node):
     node.promote()
     node.fence()
-    node.executor.execute(loader.ExtendLease(loader.read_raw_clock() + LEASE_SECONDS))
+    node.executor.execute(ExtendLease(clocks.read_raw_clock() + LEASE_SECONDS))
     assert not node.paths.lease.exists()
 
 
@@ -200,8 +209,8 @@ def lease_is_not_extended_after_fencing(node):
 def demotion_revokes_lease_and_both_probe_files(node):
     node.promote()
     node.paths.staged_probe.touch()
-    assert node.executor.execute(loader.Demote(None)).succeeded
-    assert loader.is_lease_revoked(node.paths)
+    assert node.executor.execute(Demote(None)).succeeded
+    assert is_lease_revoked(node.paths)
     assert not node.paths.probe.exists()
     assert not node.paths.staged_probe.exists()
 

@@ -6,9 +6,9 @@ import json
 
 import pytest
 
+from agent.features.exposed_key import has_cluster_key
 from deploy.cloud_init import render_user_data
 from deploy.cluster.settings import Settings
-from tests.agent.support import loader
 from tests.agent.support.notifications import run_periods
 from tests.agent.support.world import INSTANCE
 from tests.deploy.support.releases import NODES
@@ -60,4 +60,4 @@ def test_node_warns_until_user_data_is_cleared(world):
     ids=["compressed", "unrelated", "broken"],
 )
 def test_only_first_boot_document_counts_as_exposed_key(content, has_key):
-    assert loader.has_cluster_key(base64.b64encode(content).decode()) == has_key
+    assert has_cluster_key(base64.b64encode(content).decode()) == has_key

@@ -5,7 +5,23 @@ tests/protocol/test_failed_jobs.py follows a failure from node to node.
 
 import pytest
 
-from tests.agent.support import loader
+from agent.features.notification_state import ALERT_DELAY_SECONDS
+from agent.protocol.job_schedule import FailedRun, JobSchedule
+from agent.protocol.rank import Rank, Tier
+from agent.rules.job_tracking import drop_ended_failures
+from agent.service.evaluate import evaluate_service
+from agent.service.records import ServiceRecord
+from agent.service.status import JobResult
+from agent.service.systemd import (
+    ACTIVE_ENTER,
+    ACTIVE_TARGET,
+    INACTIVE_ENTER,
+    INACTIVE_EXIT,
+    STATE_CHANGE,
+    STOP_UNIT,
+    Unit,
+    sentinel_name,
+)
 from tests.agent.support.fake_systemd import write_program
 from tests.agent.support.metrics import read_metrics
 from tests.agent.support.node_warnings import read_warnings
@@ -19,47 +35,47 @@ STEP = "dump.service"
 TERM = 7
 FAILED = {"ActiveState": "failed"}
 RUNNING = {"ActiveState": "activating", "MainPID": "7"}
-REMAINS_ACTIVE = {"ActiveState": "active", loader.ACTIVE_ENTER: "200"}
+REMAINS_ACTIVE = {"ActiveState": "active", ACTIVE_ENTER: "200"}
 
 
 def ended(at, changed_at=None):
-    return {loader.INACTIVE_ENTER: str(at), loader.STATE_CHANGE: str(changed_at or at)}
+    return {INACTIVE_ENTER: str(at), STATE_CHANGE: str(changed_at or at)}
 
 
 def evaluate(changes, record):
     """Return the status of a service that started at the time 100, with changed properties."""
     properties = {
-        loader.ACTIVE_TARGET: {
+        ACTIVE_TARGET: {
             "Wants": TIMER,
             "ActiveState": "active",
-            loader.INACTIVE_EXIT: "100",
+            INACTIVE_EXIT: "100",
         },
-        loader.STOP_UNIT: {},
-        TIMER: {"ActiveState": "active", "Triggers": JOB, loader.INACTIVE_EXIT: "100"},
+        STOP_UNIT: {},
+        TIMER: {"ActiveState": "active", "Triggers": JOB, INACTIVE_EXIT: "100"},
         JOB: {"TriggeredBy": TIMER, "Wants": STEP},
         STEP: {"WantedBy": JOB},
     }
     for name, changed in changes.items():
         properties[name] = properties.get(name, {}) | changed
     defaults = {"LoadState": "loaded", "ActiveState": "inactive", "Type": "simple"}
-    units = {name: loader.Unit(defaults | {"Id": name} | own) for name, own in properties.items()}
-    return loader.evaluate_service(units, record)
+    units = {name: Unit(defaults | {"Id": name} | own) for name, own in properties.items()}
+    return evaluate_service(units, record)
 
 
 def list_remaining_failures(unit, changes, *, term=TERM - 1, has_hold=False):
-    service = evaluate(changes, loader.ServiceRecord(start_allowed=True, has_hold=has_hold))
-    schedule = loader.JobSchedule(TERM, failed_runs={unit: loader.FailedRun(1, "node2", term)})
-    return [*loader.drop_ended_failures(schedule, service)]
+    service = evaluate(changes, ServiceRecord(start_allowed=True, has_hold=has_hold))
+    schedule = JobSchedule(TERM, failed_runs={unit: FailedRun(1, "node2", term)})
+    return [*drop_ended_failures(schedule, service)]
 
 
 GOOD_RUNS = {
     "plain": {JOB: ended(200)},
     "before the target was reached": {
         JOB: ended(200),
-        loader.ACTIVE_TARGET: {loader.INACTIVE_EXIT: "300"},
+        ACTIVE_TARGET: {INACTIVE_EXIT: "300"},
     },
-    "before the timer was resumed": {JOB: ended(200), TIMER: {loader.INACTIVE_EXIT: "300"}},
-    "stopped after its end": {JOB: ended(200), loader.sentinel_name(JOB): ended(210)},
+    "before the timer was resumed": {JOB: ended(200), TIMER: {INACTIVE_EXIT: "300"}},
+    "stopped after its end": {JOB: ended(200), sentinel_name(JOB): ended(210)},
     "remains active": {JOB: REMAINS_ACTIVE},
     "remains active after exit code 143": {JOB: REMAINS_ACTIVE | {"ExecMainStatus": "143"}},
 }
@@ -70,10 +86,10 @@ NO_GOOD_RUNS = {
     "was reset by the promotion": {JOB: ended(50, changed_at=90)},
     "runs again": {JOB: ended(200) | RUNNING},
     "was skipped": {JOB: ended(200) | {"Result": "exec-condition"}},
-    "was stopped": {JOB: ended(200), loader.sentinel_name(JOB): ended(190)},
+    "was stopped": {JOB: ended(200), sentinel_name(JOB): ended(190)},
     "was stopped again, before its sentinel had started": {
-        JOB: ended(200) | {loader.INACTIVE_EXIT: "180"},
-        loader.sentinel_name(JOB): ended(150),
+        JOB: ended(200) | {INACTIVE_EXIT: "180"},
+        sentinel_name(JOB): ended(150),
     },
     "exited because of SIGTERM": {JOB: ended(200) | {"ExecMainStatus": "143"}},
     "only its step ran": {STEP: ended(200)},
@@ -117,13 +133,13 @@ def test_good_run_of_job_ends_failure_of_its_step_unless_that_has_failed_again(s
     ids=["runs again", "143", "step has failed", "step runs again", "first run", "has failed"],
 )
 def test_journal_decides_only_about_runs_whose_result_systemd_lacks(changes, counts_for):
-    service = evaluate(changes, loader.ServiceRecord(start_allowed=True))
+    service = evaluate(changes, ServiceRecord(start_allowed=True))
     assert [run.counts_for for run in service.unclear_runs] == counts_for
 
 
 def test_late_answer_of_journal_does_not_hide_newer_failure():
-    service = evaluate({JOB: ended(200) | FAILED}, loader.ServiceRecord(start_allowed=True))
-    assert service.with_good_runs([JOB]).job_results[JOB] == loader.JobResult.FAILED
+    service = evaluate({JOB: ended(200) | FAILED}, ServiceRecord(start_allowed=True))
+    assert service.with_good_runs([JOB]).job_results[JOB] == JobResult.FAILED
 
 
 @pytest.mark.parametrize("ended_at", [200, 0], ids=["after a run", "without a process"])
@@ -140,11 +156,11 @@ def test_job_does_not_leave_the_service_during_stop():
 
 @pytest.mark.parametrize("triggered_by", [TIMER, ""], ids=["timer loaded", "timer unloaded"])
 def test_passive_node_does_not_warn_of_job_that_once_failed_on_it(triggered_by):
-    changes = {name: {"ActiveState": "inactive"} for name in (loader.ACTIVE_TARGET, TIMER)}
+    changes = {name: {"ActiveState": "inactive"} for name in (ACTIVE_TARGET, TIMER)}
     changes[JOB] = FAILED | {"TriggeredBy": triggered_by}
     changes[STEP] = FAILED
-    changes |= {loader.sentinel_name(name): {loader.ACTIVE_ENTER: "100"} for name in (JOB, STEP)}
-    assert evaluate(changes, loader.ServiceRecord()).warnings == ()
+    changes |= {sentinel_name(name): {ACTIVE_ENTER: "100"} for name in (JOB, STEP)}
+    assert evaluate(changes, ServiceRecord()).warnings == ()
 
 
 @pytest.fixture
@@ -158,8 +174,8 @@ def world(open_node):
 
 
 def take_over_after_failure_on_node2(world):
-    schedule = loader.JobSchedule(TERM, failed_runs={JOB: loader.FailedRun(1000, "node2", TERM)})
-    rank = loader.Rank(loader.Tier.PREFERRED, 0, 1)
+    schedule = JobSchedule(TERM, failed_runs={JOB: FailedRun(1000, "node2", TERM)})
+    rank = Rank(Tier.PREFERRED, 0, 1)
     world.set_peer_active("node2", term=TERM, job_schedule=schedule, rank=rank)
     world.run()
     world.take_offline("node2")
@@ -173,7 +189,7 @@ def test_failure_from_another_node_reaches_status_metrics_and_webhook(world):
     configure_webhook(world)
     take_over_after_failure_on_node2(world)
     world.make_peers_unfit()  # The jump costs the lease, and this node must win the next election.
-    world.advance_clock(loader.ALERT_DELAY_SECONDS)
+    world.advance_clock(ALERT_DELAY_SECONDS)
     run_periods(world, 3)
     warning = read_warnings(world)["unit_failed"]
     assert (warning["unit"], warning["node"]) == (JOB, "node2")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.agent.support import loader
+from agent.util.clocks import read_boot_clock
 from tests.agent.support.busy_node import open_busy_node
 from tests.support.sampling import select_cases_for_run
 
@@ -102,7 +102,7 @@ def test_error_in_safety_path_never_leaves_probe_without_lease(node, step, pytes
         node.world.advance_clock(node.world.timing.lease_seconds)
         node.run()
         assert not node.passes_probe, function
-        assert node.world.read_lease_end() < loader.read_boot_clock(), function
+        assert node.world.read_lease_end() < read_boot_clock(), function
     assert [name for name in left_to_expire if not name.startswith(NEEDED_FOR_DEMOTION)] == []
     for essential in ESSENTIAL:
         assert any(name.endswith(essential) for name in demoting)

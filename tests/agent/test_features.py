@@ -5,9 +5,10 @@ import shutil
 
 import pytest
 
-from deploy.release.bundle import bundle_modules
+from agent.loader import FEATURES
+from agent.runtime.feature import FitnessCheck
+from agent.update.packing import pack_program
 from deploy.util.checkout import CHECKOUT_DIR
-from tests.agent.support import loader
 
 AWAY_FEATURE = '''"""An administrator works on this machine."""
 
@@ -47,7 +48,9 @@ def test_agent_runs_with_custom_feature_in_place_of_built_in_ones(world, tmp_pat
     program.write_text(text)
     world.start_as_passive()
     world.set_peer_active("node2")
-    world.paths.agent_file.write_text(world.localize_agent(bundle_modules(tmp_path)))
+    world.paths.agent_file.write_text(
+        world.localize_agent(pack_program("agent/loader.py", tmp_path))
+    )
     (world.paths.config_dir / "away").touch()
     assert world.run().code == 0
     assert "somebody works on it" in world.read_status()["reason"]
@@ -58,11 +61,11 @@ def test_every_feature_is_listed_in_the_loader():
     sources = [*CHECKOUT_DIR.glob("agent/features/*.py"), *CHECKOUT_DIR.glob("agent/fitness/*.py")]
     pattern = r"^class (\w+)\((?:Feature|FitnessCheck|PeriodicCheck)\):"
     defined = {name for path in sources for name in re.findall(pattern, path.read_text(), re.M)}
-    listed = {feature.__name__ for feature in loader.FEATURES}
+    listed = {feature.__name__ for feature in FEATURES}
     assert defined - {"PeriodicCheck"} == listed, "list each feature in FEATURES in agent/loader.py"
 
 
 def test_only_features_in_fitness_package_can_demote_the_node():
     fitness = "".join(path.read_text() for path in CHECKOUT_DIR.glob("agent/fitness/*.py"))
-    for feature in loader.FEATURES:
-        assert issubclass(feature, loader.FitnessCheck) == (f"class {feature.__name__}(" in fitness)
+    for feature in FEATURES:
+        assert issubclass(feature, FitnessCheck) == (f"class {feature.__name__}(" in fitness)

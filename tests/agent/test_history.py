@@ -6,9 +6,25 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.agent.support import loader
+from agent.protocol.rollout import RolloutState, RolloutStep
+from agent.protocol.state_store import load_state
+from agent.reporting.history import (
+    HistoryContext,
+    HistoryRecorder,
+    format_history_line,
+    read_history_context,
+)
+from agent.reporting.node_status import decode_node_status
+from agent.rules.effects import CycleResult
+from agent.rules.observation import CycleView, Observation
+from agent.runtime import keeper
+from agent.runtime.executor import ProbeCreation, ProbeRemoval
+from agent.util import clocks
+from agent.util.clocks import format_utc_ms
+from agent.util.reason import parse_reason
 from tests.agent.support.fake_systemd import write_program
 from tests.agent.support.notifications import run_periods
+from tests.agent.support.patch_agent import agent_clock
 from tests.support.http_server import SILENT
 from tests.support.messages import assert_names, list_reason_codes
 
@@ -27,7 +43,7 @@ def summarize_history(node):
 def compute_age_seconds(line, name="at"):
     """Return the age of an entry's timestamp on the agent's clock."""
     moment = datetime.fromisoformat(line[name].replace("Z", "+00:00"))
-    return loader.time.time() - moment.timestamp()
+    return agent_clock().time() - moment.timestamp()
 
 
 def test_promotion_is_recorded_once_with_term_and_quorum(world):
@@ -65,7 +81,7 @@ def test_history_entry_for_fencing_carries_time_of_lease_expiry(world):
     world.make_peers_unfit()
     world.run()
     world.advance_clock(20)
-    loader.demote_node(world.paths)  # The keeper does this.
+    keeper.demote_node(world.paths)  # The keeper does this.
     world.run()
     _, fence, again = read_history(world)
     assert fence["event"] == "fence"
@@ -128,12 +144,10 @@ def test_history_records_clock_steps_rejected_configs_and_health_changes(world):
 @pytest.mark.slow
 def test_history_is_trimmed_without_losing_recent_role_changes(world):
     world.run()
-    context = loader.read_history_context(world.paths)._replace(
-        unfit_reason=loader.parse_reason("x" * 300)
-    )
-    now = loader.time.time()
-    lines = [loader.format_history_line("check", now, context) for _ in range(4000)]
-    old = loader.format_history_line("role", now - 91 * 86_400, context)
+    context = read_history_context(world.paths)._replace(unfit_reason=parse_reason("x" * 300))
+    now = agent_clock().time()
+    lines = [format_history_line("check", now, context) for _ in range(4000)]
+    old = format_history_line("role", now - 91 * 86_400, context)
     world.paths.history.write_text(old + world.paths.history.read_text() + "".join(lines))
     world.run()
     assert world.paths.history.stat().st_size < 600_000
@@ -150,22 +164,22 @@ def test_agent_tolerates_corrupt_history_file(world, content):
 
 def test_history_records_every_role_change_within_one_election_round(world):
     world.run()
-    state = loader.load_state(world.paths, world.timing)
-    context = loader.read_history_context(world.paths)
-    history = loader.HistoryRecorder(world.paths, state)
-    now = loader.time.time()
+    state = load_state(world.paths, world.timing)
+    context = read_history_context(world.paths)
+    history = HistoryRecorder(world.paths, state)
+    now = agent_clock().time()
     probe_changes = [
-        loader.ProbeRemoval(now, loader.parse_reason("node2 ranks higher in the election")),
-        loader.ProbeCreation(now + 1, 99),
-        loader.ProbeRemoval(now + 2, loader.parse_reason("it")),
+        ProbeRemoval(now, parse_reason("node2 ranks higher in the election")),
+        ProbeCreation(now + 1, 99),
+        ProbeRemoval(now + 2, parse_reason("it")),
     ]
-    outcome = loader.CycleResult(
+    outcome = CycleResult(
         state,
         world.make_context("node1"),
-        loader.CycleView(loader.Observation(loader.read_raw_clock(), now, probe_exists=False)),
-        loader.parse_reason("it is passive"),
+        CycleView(Observation(clocks.read_raw_clock(), now, probe_exists=False)),
+        parse_reason("it is passive"),
     )
-    status = loader.decode_node_status(world.read_status() | {"role": "passive", "active": ""})
+    status = decode_node_status(world.read_status() | {"role": "passive", "active": ""})
     history.record_cycle(status, outcome, probe_changes)
     assert [(line["active"], line["term"]) for line in read_history(world)[1:]] == [
         ("", context.term),
@@ -179,9 +193,9 @@ def test_long_outage_is_recorded_although_the_role_does_not_move(open_node):
     node = open_node(me="node2")
     node.set_peer_active("node1")
     run_periods(node)
-    node.set_peer_active("node1", node_outage=loader.parse_reason("shop.service was stopped"))
-    began_at = loader.time.time()
-    while loader.time.time() < began_at + 70:
+    node.set_peer_active("node1", node_outage=parse_reason("shop.service was stopped"))
+    began_at = agent_clock().time()
+    while agent_clock().time() < began_at + 70:
         run_periods(node)
     node.set_peer_active("node1")
     run_periods(node, 6)
@@ -190,8 +204,8 @@ def test_long_outage_is_recorded_although_the_role_does_not_move(open_node):
     assert (start["event"], end["event"]) == ("outage", "served")
     assert (start["is_late"], end["is_late"]) == (False, False)
     assert "shop.service" in start["reason"]
-    assert start["at"] < loader.format_utc_ms(began_at + 25)
-    assert end["at"] > loader.format_utc_ms(began_at + 45)
+    assert start["at"] < format_utc_ms(began_at + 25)
+    assert end["at"] > format_utc_ms(began_at + 45)
 
 
 @pytest.mark.slow
@@ -210,13 +224,13 @@ def test_rebooted_node_does_not_claim_to_have_seen_the_active_peer_step_down(ope
 
 @pytest.mark.parametrize(("term", "count"), [(7, 1), (6, 0)], ids=["own term", "earlier term"])
 def test_failed_rollout_is_recorded_once_by_the_node_that_decided_it(world, term, count):
-    step = loader.RolloutStep(term, 1, "v2", 0, loader.RolloutState.FAILED, "node1", "it hangs")
+    step = RolloutStep(term, 1, "v2", 0, RolloutState.FAILED, "node1", "it hangs")
     context = SimpleNamespace(application=SimpleNamespace(rollout_step=step))
     stepped_down = SimpleNamespace(context=context, state=SimpleNamespace(term=0))
-    recorder = loader.HistoryRecorder(world.paths, SimpleNamespace(term=7))
+    recorder = HistoryRecorder(world.paths, SimpleNamespace(term=7))
     lines = [
         line
         for _ in range(2)
-        for line in recorder._report_failed_rollout(loader.HistoryContext("node1"), stepped_down)
+        for line in recorder._report_failed_rollout(HistoryContext("node1"), stepped_down)
     ]
     assert [json.loads(line)["codes"]["reason"]["version"] for line in lines] == ["v2"] * count

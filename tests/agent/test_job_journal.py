@@ -5,12 +5,13 @@ tests/lab/test_job_results.py has the real journal.
 
 import pytest
 
-from tests.agent.support import loader
+from agent.service.job_journal import find_good_runs
+from agent.service.status import UnclearRun
 from tests.agent.support.fake_systemd import write_program
 from tests.support.job_journal import ENTRIES_BY_KIND_OF_RUN, format_journal
 
 JOB = "backup.service"
-RUN = loader.UnclearRun(JOB, service_started_at=100, ended_at=200, counts_for=(JOB,))
+RUN = UnclearRun(JOB, service_started_at=100, ended_at=200, counts_for=(JOB,))
 GOOD_KINDS = [kind for kind in ENTRIES_BY_KIND_OF_RUN if kind.startswith("good")]
 OTHER_KINDS = [kind for kind in ENTRIES_BY_KIND_OF_RUN if kind not in GOOD_KINDS]
 
@@ -23,7 +24,7 @@ def has_succeeded(tmp_path, monkeypatch):
     def read_journal(output, exit_code=0):
         (tmp_path / "output").write_text(output)
         write_program(tmp_path / "journalctl", f"cat {tmp_path / 'output'}; exit {exit_code}")
-        return JOB in loader.find_good_runs([RUN])
+        return JOB in find_good_runs([RUN])
 
     return read_journal
 

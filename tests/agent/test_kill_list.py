@@ -4,7 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.agent.support import loader
+from agent.service.kill_list import begin_kill_list
+from agent.service.query import refresh_service_status
+from agent.service.systemd import CLUSTER_DROP_IN, DISK_UNIT
 from tests.support.builds import write_tree
 
 PART_OF_SERVICE = "[Unit]\nPartOf=active.target\n"
@@ -35,7 +37,7 @@ def test_unit_that_joins_during_the_term_is_listed_before_it_has_a_cgroup(world)
     world.join_unit("web.service")
     world.run()
     world.join_unit("report.service")
-    loader.refresh_service_status(world.paths, ("web.service",))
+    refresh_service_status(world.paths, ("web.service",))
     assert read_kill_list(world) == {"web.service", "report.service"}
 
 
@@ -45,7 +47,7 @@ def test_templates_are_listed_only_if_all_their_instances_stop_with_the_service(
     (directory / "tunnel@.service").write_text("[Unit]\n")
     (directory / "worker@.service.d").mkdir()
     (directory / "worker@.service.d/part.conf").write_text("[Unit]\nPartOf=web.service\n")
-    loader.begin_kill_list(world.paths, ["web.service", "tunnel@shop.service"])
+    begin_kill_list(world.paths, ["web.service", "tunnel@shop.service"])
     expected = {"web.service", "tunnel@shop.service", "job@.service", "worker@.service"}
     assert read_kill_list(world) == expected
 
@@ -54,7 +56,7 @@ def test_templates_are_listed_only_if_all_their_instances_stop_with_the_service(
 @pytest.mark.parametrize("key", ["PartOf", "Requires", "BindsTo"])
 def test_unit_that_stops_with_the_service_is_listed_before_systemd_loads_it(world, key, name):
     (world.paths.agent_unit.parent / name).write_text(f"[Unit]\n{key}=a.service web.service\n")
-    loader.begin_kill_list(world.paths, ["web.service"])
+    begin_kill_list(world.paths, ["web.service"])
     assert read_kill_list(world) == {"web.service", name}
 
 
@@ -75,7 +77,7 @@ def test_unit_that_stops_with_the_service_is_listed_before_systemd_loads_it(worl
 def test_unit_that_is_bound_in_a_roundabout_way_is_listed(world, directory, bindings, followers):
     files = {f"{name}.service": f"[Unit]\nBindsTo={to}\n" for name, to in bindings.items()}
     write_tree(Path(world.paths.root, directory), files)
-    loader.begin_kill_list(world.paths, ["web.service", "worker@1.service"])
+    begin_kill_list(world.paths, ["web.service", "worker@1.service"])
     assert read_kill_list(world) == {f"{name}.service" for name in {"web", "worker@1", *followers}}
 
 
@@ -85,10 +87,10 @@ def test_unit_that_runs_on_every_node_is_not_listed_for_a_line_without_effect(wo
         "usr/lib/systemd/system/exporter@.service": requirement,
         "etc/systemd/system/exporter@.service": "[Unit]\n",
         "etc/systemd/system/apache2.service.d/own.conf": requirement,
-        f"etc/systemd/system/apache2.service.d/{loader.CLUSTER_DROP_IN}": "",
+        f"etc/systemd/system/apache2.service.d/{CLUSTER_DROP_IN}": "",
     }
     write_tree(Path(world.paths.root), files)
-    loader.begin_kill_list(world.paths, ["web.service"])
+    begin_kill_list(world.paths, ["web.service"])
     assert read_kill_list(world) == {"web.service"}
 
 
@@ -103,7 +105,7 @@ def test_unit_that_runs_on_every_node_is_not_listed_for_a_line_without_effect(wo
 def test_socket_that_may_start_an_instance_per_connection_adds_its_template(
     world, units, templates
 ):
-    loader.begin_kill_list(world.paths, units)
+    begin_kill_list(world.paths, units)
     assert read_kill_list(world) == {*units, *templates}
 
 
@@ -115,5 +117,5 @@ def test_promotion_lets_systemd_run_commands_again_after_the_keeper_has_forbidde
 
 
 def test_unit_that_unmounts_the_disk_is_spared(world):
-    loader.begin_kill_list(world.paths, ["web.service", loader.DISK_UNIT])
+    begin_kill_list(world.paths, ["web.service", DISK_UNIT])
     assert read_kill_list(world) == {"web.service"}

@@ -5,7 +5,14 @@ import os
 
 import pytest
 
-from tests.agent.support import loader
+from agent.config.settings import AgentSettings
+from agent.features.killed_stop import (
+    KILLED_STOP_WARNING_SECONDS,
+    describe_exceeded_limit,
+    parse_killed_stop,
+)
+from agent.reporting.legacy_status import KILLED_STOP_KEY_SECONDS
+from agent.util.clocks import format_utc
 from tests.agent.support.node_warnings import read_warnings
 from tests.agent.support.notifications import (
     OK,
@@ -14,10 +21,11 @@ from tests.agent.support.notifications import (
     list_messages,
     run_periods,
 )
+from tests.agent.support.patch_agent import agent_clock
 from tests.support.http_server import CLOSES, NOT_FOUND
 from tests.support.messages import assert_names
 
-DEFAULTS = loader.AgentSettings()
+DEFAULTS = AgentSettings()
 KILLED_REDIS = "active.slice stop_seconds\nredis.service stop_seconds\nredis.service lease\n"
 
 
@@ -32,11 +40,11 @@ def node(open_node):
 
 def report_kill(node, text=KILLED_REDIS):
     """Write the list that stop.sh leaves, and return the message that is expected for it."""
-    now = int(loader.time.time())
+    now = int(agent_clock().time())
     node.paths.overrun_units.write_text(text)
     os.utime(node.paths.overrun_units, (now, now))
-    message = loader.parse_killed_stop(text, now, DEFAULTS).message
-    assert_names(message, "redis.service", loader.format_utc(now), "10 s", "`stop_seconds`")
+    message = parse_killed_stop(text, now, DEFAULTS).message
+    assert_names(message, "redis.service", format_utc(now), "10 s", "`stop_seconds`")
     assert "raise" not in message.lower()  # No timeout is long enough for a server that hangs.
     return message
 
@@ -50,11 +58,11 @@ def test_status_warns_about_killed_unit_for_an_hour_and_keeps_its_key_for_a_day(
     assert status["codes"]["killed_stop"] == {"code": "stop_killed", "unit": "redis.service"}
     lines = map(json.loads, node.paths.history_page.read_text().splitlines())
     assert [line["reason"] for line in lines if line["event"] == "killed"] == [message]
-    node.advance_clock(loader.KILLED_STOP_WARNING_SECONDS)
+    node.advance_clock(KILLED_STOP_WARNING_SECONDS)
     run_periods(node)
     assert "stop_killed" not in read_warnings(node)
     assert node.read_status()["killed_stop"] == message
-    node.advance_clock(loader.KILLED_STOP_KEY_SECONDS)
+    node.advance_clock(KILLED_STOP_KEY_SECONDS)
     run_periods(node)
     assert not node.read_status().get("killed_stop")
     assert "stop_killed" not in node.paths.status.read_text()
@@ -143,7 +151,7 @@ def test_webhook_hears_of_each_unit_once_per_outage_and_history_of_each_kill(nod
         ("a.service planned 25\n", ["a.service", "25 s", "Azure"]),
         (
             "active.slice lease\n",
-            ["active.slice", loader.describe_exceeded_limit("lease", DEFAULTS)],
+            ["active.slice", describe_exceeded_limit("lease", DEFAULTS)],
         ),
         (
             "a.service stop_seconds\nb.service TimeoutStopSec\n",
@@ -152,14 +160,14 @@ def test_webhook_hears_of_each_unit_once_per_outage_and_history_of_each_kill(nod
     ],
 )
 def test_warning_names_stop_timeout_that_each_killed_unit_exceeded(text, parts):
-    assert_names(loader.parse_killed_stop(text, 0, DEFAULTS).message, *parts)
+    assert_names(parse_killed_stop(text, 0, DEFAULTS).message, *parts)
 
 
 def test_killed_check_is_no_loss_of_data():
     text = "service-check.service lease\nactive.slice lease\n"
-    assert loader.parse_killed_stop(text, 0, DEFAULTS) is None
+    assert parse_killed_stop(text, 0, DEFAULTS) is None
 
 
 @pytest.mark.parametrize("text", ["", "\n \n", "\0\0"])
 def test_empty_or_corrupt_list_of_killed_units_gives_no_warning(text):
-    assert loader.parse_killed_stop(text, 0, DEFAULTS) is None
+    assert parse_killed_stop(text, 0, DEFAULTS) is None

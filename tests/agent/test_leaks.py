@@ -9,7 +9,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.agent.support import loader
+from agent.config.timing import derive_timing
+from agent.loader import should_recycle_process
+from agent.protocol.context import ClusterContext
+from agent.protocol.state import ElectionState
+from agent.rules.effects import CycleResult
+from agent.rules.observation import CycleView
+from agent.util.clocks import read_boot_clock
+from tests.agent.support.patch_agent import patch_agent
 from tests.agent.support.world import PERIOD
 
 WATCHED = {"WATCHDOG_USEC": "1"}  # Without a watchdog, the agent exits after one run.
@@ -29,10 +36,10 @@ def measure_growth(world, runs):
     """Measure an active node's process after each tenth of the runs."""
     world.start_as_active()
     sizes = []
-    began = loader.read_boot_clock()
+    began = read_boot_clock()
 
     def sample():
-        passed = loader.read_boot_clock() - began
+        passed = read_boot_clock() - began
         if len(sizes) < 10 and passed > (len(sizes) + 1) / 10 * runs * PERIOD:
             sizes.append(measure_process(world.pid))
         if len(sizes) == 10:
@@ -49,21 +56,19 @@ def measure_growth(world, runs):
 def simulate_recycling(monkeypatch, seen=2, just_booted=0, **state):
     """Return the minute and node of each process restart in two simulated hours."""
     clock = SimpleNamespace(**vars(time))
-    monkeypatch.setattr(loader, "time", clock)
+    patch_agent(monkeypatch, time=clock)
     order = ("node1", "node2", "node3")
-    times = loader.derive_timing(20, 2, 5)
+    times = derive_timing(20, 2, 5)
     ended = []
     began = dict.fromkeys(order, 0.0)
-    own = loader.ElectionState("epoch", 0, **state)
+    own = ElectionState("epoch", 0, **state)
     markers = {peer: SimpleNamespace(in_vote_holdoff=peer < just_booted) for peer in range(seen)}
-    view = loader.CycleView(None, markers=markers)
+    view = CycleView(None, markers=markers)
     for now in range(0, 7200, 20):
         clock.time = clock.monotonic = lambda now=now: float(now)
         for name in order:
-            context = loader.ClusterContext(name, order, (), times)
-            if loader.should_recycle_process(
-                loader.CycleResult(own, context, view, ""), began[name]
-            ):
+            context = ClusterContext(name, order, (), times)
+            if should_recycle_process(CycleResult(own, context, view, ""), began[name]):
                 began[name] = now
                 ended.append((now // 60, name))
     return ended

@@ -5,7 +5,16 @@ import time
 
 import pytest
 
-from tests.agent.support import loader
+from agent.config.identity import Identity
+from agent.config.settings import read_agent_settings
+from agent.features.apache_check import LEASE_IGNORED_REASON
+from agent.rules.role import PROBE_GONE_REASON
+from agent.runtime import keeper
+from agent.runtime.executor import create_executor
+from agent.runtime.keeper import has_keeper_started
+from agent.util import clocks
+from agent.util.clocks import read_boot_clock
+from tests.agent.support.patch_agent import agent_clock, patch_agent
 from tests.support.http_server import SILENT, Page
 from tests.support.messages import raises_naming
 
@@ -19,12 +28,8 @@ def test_fencing_is_armed_before_health_probe_page_is_created(world):
     assert "probe.html" not in pages.split()
     limit = calendar.timegm(time.strptime(world.paths.lease_until.read_text(), "%Y%m%d%H%M%S"))
     lease_seconds = world.timing.lease_seconds - world.timing.fence_margin_seconds
-    assert loader.time.time() < limit <= loader.time.time() + lease_seconds
-    assert (
-        loader.read_boot_clock()
-        < world.read_lease_end()
-        <= loader.read_boot_clock() + lease_seconds
-    )
+    assert agent_clock().time() < limit <= agent_clock().time() + lease_seconds
+    assert read_boot_clock() < world.read_lease_end() <= read_boot_clock() + lease_seconds
     before = world.read_lease_end()
     world.systemd.is_responding = False  # Renewing a lease does not need systemd.
     result = world.run()
@@ -35,16 +40,16 @@ def test_fencing_is_armed_before_health_probe_page_is_created(world):
 
 
 def test_stall_after_reading_clock_does_not_extend_lease(world, monkeypatch):
-    settings = loader.read_agent_settings(world.paths.loader_conf)
-    executor, _ = loader.create_executor(loader.Identity("node1", ""), settings, None, world.paths)
-    ahead_seconds = loader.time.time() - loader.read_raw_clock()
+    settings = read_agent_settings(world.paths.loader_conf)
+    executor, _ = create_executor(Identity("node1", ""), settings, None, world.paths)
+    ahead_seconds = agent_clock().time() - clocks.read_raw_clock()
 
     def read_clock_and_stall():
-        now = loader.read_boot_clock()
+        now = read_boot_clock()
         world.advance_clock(0.5)
         return now
 
-    monkeypatch.setattr(loader, "read_raw_clock", read_clock_and_stall)
+    patch_agent(monkeypatch, read_raw_clock=read_clock_and_stall)
     observation = executor.observe()
     assert observation.wall_seconds - observation.now_seconds <= ahead_seconds + 0.001
     until_seconds = observation.now_seconds + 60  # Allow for a busy host.
@@ -81,11 +86,11 @@ def test_death_of_fencing_process_forces_new_election_term(world):
     world.systemd.kill_keeper()
     result = world.run()
     assert result.has_logged("Removing")
-    assert world.read_state()["trouble"] == loader.PROBE_GONE_REASON.message
+    assert world.read_state()["trouble"] == PROBE_GONE_REASON.message
     world.run()  # The peers have had one cycle to take over.
     second = world.read_status()["term"]
     assert world.systemd.keepers == [first, second]
-    loader.demote_node(world.paths)  # The keeper does this when the lease ends.
+    keeper.demote_node(world.paths)  # The keeper does this when the lease ends.
     world.run()
     assert world.read_state()["failures"] == 2
     assert world.read_status()["term"] > second
@@ -104,9 +109,9 @@ def test_agent_warns_if_apache_serves_health_probe_after_lease_expiry(
     result = world.run()
     assert world.read_status()["role"] == role
     assert world.read_status()["probe_expires"] is False
-    assert result.has_logged(f"WARNING - {loader.LEASE_IGNORED_REASON}")
+    assert result.has_logged(f"WARNING - {LEASE_IGNORED_REASON}")
     assert result.journal.startswith(f"<4>{role}: node1 ")
-    assert result.journal.endswith(f". Warning: {loader.LEASE_IGNORED_REASON}")
+    assert result.journal.endswith(f". Warning: {LEASE_IGNORED_REASON}")
 
 
 def test_agent_loop_is_not_delayed_by_unresponsive_local_apache(world):
@@ -114,7 +119,7 @@ def test_agent_loop_is_not_delayed_by_unresponsive_local_apache(world):
     result = world.run()
     assert world.is_active
     assert world.read_status()["probe_expires"] is None
-    assert not result.has_logged(loader.LEASE_IGNORED_REASON.message)
+    assert not result.has_logged(LEASE_IGNORED_REASON.message)
     assert result.seconds < 0.5 * world.period
 
 
@@ -123,5 +128,5 @@ def test_damaged_process_id_counts_as_dead_keeper(world, pid):
     world.start_as_active()
     world.paths.keeper.write_text(f"7 {pid}\n")
     with raises_naming(OSError):
-        loader.has_keeper_started(world.paths, 7)
+        has_keeper_started(world.paths, 7)
     assert not world.is_active

@@ -5,14 +5,14 @@ import os
 
 import pytest
 
-from tests.agent.support import loader
+from agent.service.loaded_units import LoadedUnits
 
 
 @pytest.fixture
 def units(world, caplog):
     caplog.set_level(logging.WARNING)  # The simulator turns logging off when it is loaded.
     world.join_unit("web.service")
-    return loader.LoadedUnits()
+    return LoadedUnits()
 
 
 def find_unit_file(world):

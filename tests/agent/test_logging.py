@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.agent.support import loader
+from agent.features.log_file import find_log_file_problem
 from tests.agent.support.node_warnings import read_warnings
 from tests.agent.support.notifications import run_periods
 
@@ -88,4 +88,4 @@ def test_status_and_check_report_log_file_that_cannot_be_written(world):
 
 
 def test_rotated_log_file_is_no_problem(tmp_path):
-    assert loader.find_log_file_problem(tmp_path / "bootstrap/logfile.log") is None
+    assert find_log_file_problem(tmp_path / "bootstrap/logfile.log") is None

@@ -6,8 +6,10 @@ import pytest
 import responses
 from responses.matchers import header_matcher
 
-from tests.agent.support import loader
-from tests.agent.support.loader import Identity, RequestError
+from agent.config.identity import Identity, fetch_identity
+from agent.features.scheduled_events import ScheduledEvent, fetch_scheduled_events
+from agent.util.http_client import create_session
+from agent.util.http_types import RequestError
 
 AZURE = "http://169.254.169.254/metadata"
 INSTANCE_URL = f"{AZURE}/instance?api-version=2021-02-01&format=json"
@@ -31,7 +33,7 @@ def test_identity_is_fetched_with_metadata_header():
     responses.get(
         BALANCER_URL, json=make_balancer_document("10.0.0.4", "198.51.100.4"), match=header
     )
-    found = loader.fetch_identity(loader.create_session())
+    found = fetch_identity(create_session())
     assert found == Identity("node1", "10.0.0.4", "198.51.100.4", "2")
     assert all("X-Forwarded-For" not in call.request.headers for call in responses.calls)
 
@@ -47,7 +49,7 @@ def test_largest_possible_metadata_response_is_read():
     }
     responses.get(INSTANCE_URL, json=INSTANCE | {"compute": compute})
     responses.get(BALANCER_URL, json=make_balancer_document("10.0.0.4", "198.51.100.4"))
-    assert loader.fetch_identity(loader.create_session()).name == "node1"
+    assert fetch_identity(create_session()).name == "node1"
 
 
 PUBLIC_ADDRESSES = {
@@ -65,7 +67,7 @@ PUBLIC_ADDRESSES = {
 def test_vm_identity_is_fetched_even_if_load_balancer_metadata_fails(response, address):
     responses.get(INSTANCE_URL, json=INSTANCE)
     responses.get(BALANCER_URL, **response)
-    found = loader.fetch_identity(loader.create_session())
+    found = fetch_identity(create_session())
     assert found.name == "node1"
     assert found.public_ip == address
 
@@ -104,7 +106,7 @@ def test_invalid_instance_metadata_raises(case):
     response, _ = INVALID_IDENTITIES[case]
     responses.get(INSTANCE_URL, **response)
     with pytest.raises(RequestError):
-        loader.fetch_identity(loader.create_session())
+        fetch_identity(create_session())
     assert len(responses.calls) == 1  # A redirect is not followed.
 
 
@@ -116,7 +118,7 @@ def test_invalid_instance_metadata_raises(case):
 def test_invalid_instance_metadata_is_explained(response, reason):
     responses.get(INSTANCE_URL, **response)
     with pytest.raises(RequestError, match=reason):
-        loader.fetch_identity(loader.create_session())
+        fetch_identity(create_session())
 
 
 EVENTS_URL = f"{AZURE}/scheduledevents?api-version=2020-07-01"
@@ -142,7 +144,7 @@ def make_events_response(*entries):
     return {"json": {"DocumentIncarnation": 2, "Events": entries}}
 
 
-FREEZE = loader.ScheduledEvent(
+FREEZE = ScheduledEvent(
     make_event()["EventId"], "Freeze", "Scheduled", ["Node1", "node2"], 5, make_event()["NotBefore"]
 )
 VALID_EVENTS = {
@@ -179,7 +181,7 @@ VALID_EVENTS = {
 def test_only_disruptive_scheduled_events_are_returned(response, found):
     header = [responses.matchers.header_matcher({"Metadata": "true"})]
     responses.get(EVENTS_URL, match=header, **response)
-    assert loader.fetch_scheduled_events(loader.create_session()) == [*found]
+    assert fetch_scheduled_events(create_session()) == [*found]
 
 
 INVALID_EVENTS = {
@@ -200,7 +202,7 @@ def test_invalid_scheduled_events_response_raises(case):
     response, _ = INVALID_EVENTS[case]
     responses.get(EVENTS_URL, **response)
     with pytest.raises(RequestError):
-        loader.fetch_scheduled_events(loader.create_session())
+        fetch_scheduled_events(create_session())
     assert len(responses.calls) == 1  # A redirect is not followed.
 
 
@@ -210,4 +212,4 @@ def test_invalid_scheduled_events_response_raises(case):
 def test_invalid_scheduled_events_response_is_explained(response, reason):
     responses.get(EVENTS_URL, **response)
     with pytest.raises(RequestError, match=reason):
-        loader.fetch_scheduled_events(loader.create_session())
+        fetch_scheduled_events(create_session())

@@ -5,10 +5,10 @@ import json
 import pytest
 
 from agent.disk.survey import PeerFiles, read_directory_survey
-from tests.agent.support import loader
+from agent.protocol.directory_report import DirectoryReport
 
 NEW = "/var/lib/new"
-QUESTION = loader.DirectoryReport(new=(NEW,))
+QUESTION = DirectoryReport(new=(NEW,))
 
 
 def run_twice(world):

@@ -2,11 +2,12 @@
 
 import pytest
 
-from tests.agent.support import loader
+from agent.reporting.failure_status import write_failure_status
+from agent.reporting.node_status import decode_node_status, encode_node_status
 
 
 def assert_fits_record(page):
-    assert loader.encode_node_status(loader.decode_node_status(page)) == page
+    assert encode_node_status(decode_node_status(page)) == page
 
 
 @pytest.mark.slow
@@ -20,7 +21,7 @@ def test_status_of_active_node_fits_the_record_also_after_a_failure(world):
     assert page["units"] == ["app.service"]
     assert page["warnings"]
     assert_fits_record(page)
-    loader.write_failure_status(world.paths, ValueError())
+    write_failure_status(world.paths, ValueError())
     failed = world.read_status()
     assert (failed["role"], failed["peers"], failed["at"]) == ("passive", page["peers"], page["at"])
     assert_fits_record(failed)

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.agent.support import loader
+from agent.config.identity import PRODUCT_UUID_PATH
+from agent.config.nodes_info import VM_NAME_KEY
 from tests.agent.support.world import INSTANCE
 from tests.support.http_server import NOT_FOUND, SILENT
 
@@ -15,9 +16,9 @@ MACHINE_UUID = "4c4c4544-0038-4a10-8056-b4c04f4d4d32"
 @pytest.fixture
 def non_azure_node(world):
     """Return a node that is listed by its UUID and has no metadata service, and its UUID file."""
-    world.nodes[world.me][loader.VM_NAME_KEY] = MACHINE_UUID
+    world.nodes[world.me][VM_NAME_KEY] = MACHINE_UUID
     world.paths.nodes_info.write_text(json.dumps(world.nodes))
-    uuid = Path(world.paths.root, loader.PRODUCT_UUID_PATH)
+    uuid = Path(world.paths.root, PRODUCT_UUID_PATH)
     uuid.parent.mkdir(parents=True)
     uuid.write_text(f"{MACHINE_UUID.upper()}\n")
     world.serve_metadata(INSTANCE, NOT_FOUND)

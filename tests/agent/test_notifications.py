@@ -6,7 +6,21 @@ from itertools import cycle
 
 import pytest
 
-from tests.agent.support import loader
+from agent.config.release import load_current_release
+from agent.features.availability_notifications import FALLBACK_DELAY_CYCLES
+from agent.features.notification_messages import describe_takeover
+from agent.features.notification_state import ALERT_DELAY_SECONDS, create_notification_state
+from agent.features.webhook import (
+    WebhookRefusedError,
+    add_confirmation_parameter,
+    format_webhook_payload,
+    post_to_webhook,
+)
+from agent.protocol.rank import Rank, Tier
+from agent.reporting.outages import LONG_OUTAGE_SECONDS
+from agent.update.trial import MAX_TRIAL_ATTEMPTS
+from agent.util.http_client import create_session
+from agent.util.http_types import RequestError
 from tests.agent.support.fake_clock import LONG
 from tests.agent.support.notifications import (
     OK,
@@ -20,7 +34,7 @@ from tests.support.messages import assert_names
 
 pytestmark = pytest.mark.slow
 
-NODE1_ACTIVE = f"lab: {loader.describe_takeover('node1', '')}"
+NODE1_ACTIVE = f"lab: {describe_takeover('node1', '')}"
 
 
 def test_new_webhook_is_told_which_node_is_active(world):
@@ -34,15 +48,15 @@ def test_new_webhook_is_told_which_node_is_active(world):
 def test_failover_notification_names_previously_active_node(open_node):
     node = open_node(me="node2")
     configure_webhook(node)
-    url = loader.load_current_release(node.paths).encrypted_webhook_url
-    told = loader.create_notification_state(url).availability.last_sent
+    url = load_current_release(node.paths).encrypted_webhook_url
+    told = create_notification_state(url).availability.last_sent
     told = told._replace(sequence_number=1, active_node="node1", term=1)
     node.set_peer_active("node1", last_notification=told)
     run_periods(node)
     node.serve_marker("node1", CLOSES)
     node.advance_clock(node.timing.promise_seconds)
     run_periods(node, 4)
-    takeover = loader.describe_takeover("node2", "node1")
+    takeover = describe_takeover("node2", "node1")
     assert "node1" in takeover
     assert list_messages(node) == [f"lab: {takeover} {node.read_status()['no_failover']}."]
 
@@ -53,7 +67,7 @@ def lose_node3(world):
     run_periods(world)
     assert len(list_messages(world)) == 1
     news = json.loads((world.paths.runtime_dir / "news.json").read_text())
-    news["since"]["weak"] -= loader.ALERT_DELAY_SECONDS
+    news["since"]["weak"] -= ALERT_DELAY_SECONDS
     (world.paths.runtime_dir / "news.json").write_text(json.dumps(news))
     run_periods(world, 2)
 
@@ -97,23 +111,23 @@ def test_least_preferred_node_sends_outage_alert_only_if_no_peer_did(open_node, 
     configure_webhook(node)
     node.adopt_release(
         node.make_release(
-            drained=["node3"], notify=loader.load_current_release(node.paths).encrypted_webhook_url
+            drained=["node3"], notify=load_current_release(node.paths).encrypted_webhook_url
         )
     )
-    url = loader.load_current_release(node.paths).encrypted_webhook_url
-    told = loader.create_notification_state(url).availability.last_sent
+    url = load_current_release(node.paths).encrypted_webhook_url
+    told = create_notification_state(url).availability.last_sent
     if alerted:
         told = told._replace(sequence_number=1, outage_began_at=1)
-    fields = {"last_notification": told, "rank": loader.Rank(loader.Tier.UNFIT, 0, 0)}
+    fields = {"last_notification": told, "rank": Rank(Tier.UNFIT, 0, 0)}
     for peer in node.peers:
         node.serve_marker(
             peer, lambda _, peer=peer: Page(node.sign_marker(node.make_marker(peer, **fields)))
         )
     run_periods(node)
-    node.advance_clock(loader.LONG_OUTAGE_SECONDS)
+    node.advance_clock(LONG_OUTAGE_SECONDS)
     run_periods(node)
     assert list_messages(node) == []  # node1 is first in line to send the alert.
-    node.advance_clock(loader.FALLBACK_DELAY_CYCLES * node.timing.look_seconds)
+    node.advance_clock(FALLBACK_DELAY_CYCLES * node.timing.look_seconds)
     run_periods(node, 2)
     assert node.read_codes("outage") == ["nobody_active", "leaves_role", "drained"]
     assert list_messages(node) == [f"lab: {node.read_status()['outage']}."] * (not alerted)
@@ -144,19 +158,19 @@ def test_notification_is_resent_after_hanging_webhook_recovers(world):
     ids=["TLS handshake stalls", "proxy ignores CONNECT", "proxy swallows POST"],
 )
 def test_webhook_request_times_out_if_server_or_proxy_never_answers(scheme, is_proxy):
-    with socket.create_server(("127.0.0.1", 0)) as server, loader.create_session() as session:
+    with socket.create_server(("127.0.0.1", 0)) as server, create_session() as session:
         address = f"127.0.0.1:{server.getsockname()[1]}"
         if is_proxy:
             session.proxies = {scheme: f"http://{address}"}
-        with pytest.raises(loader.RequestError, match=r"0\.2 s"):
-            loader.post_to_webhook(session, f"{scheme}://{address}/secret", "{}", 0.2)
+        with pytest.raises(RequestError, match=r"0\.2 s"):
+            post_to_webhook(session, f"{scheme}://{address}/secret", "{}", 0.2)
 
 
 def test_notification_counts_as_sent_if_webhook_hangs_after_accepting_it():
     with open_web_servers() as web:
         site = web.site(WEBHOOK_HOST)
         site.pages["/secret"] = Page("ok", pause_seconds=LONG)
-        loader.post_to_webhook(loader.create_session(), f"{site.url}/secret", "{}", 5)
+        post_to_webhook(create_session(), f"{site.url}/secret", "{}", 5)
     assert len(site.asked) == 1
 
 
@@ -184,11 +198,11 @@ def test_webhook_that_has_worked_gets_the_message_at_once_after_many_gateway_err
 def test_agent_that_was_rolled_back_for_good_is_reported_once(world):
     configure_webhook(world)
     run_periods(world, 2)
-    build = loader.load_current_release(world.paths).build
-    world.paths.rolled_back_builds.write_text(f"{build}\n" * (loader.MAX_TRIAL_ATTEMPTS - 1))
+    build = load_current_release(world.paths).build
+    world.paths.rolled_back_builds.write_text(f"{build}\n" * (MAX_TRIAL_ATTEMPTS - 1))
     run_periods(world)
     assert list_messages(world) == [NODE1_ACTIVE]
-    world.paths.rolled_back_builds.write_text(f"{build}\n" * loader.MAX_TRIAL_ATTEMPTS)
+    world.paths.rolled_back_builds.write_text(f"{build}\n" * MAX_TRIAL_ATTEMPTS)
     run_periods(world, 3)
     (message,) = list_messages(world)[1:]
     assert_names(message, "node1", "rolled back")
@@ -205,14 +219,14 @@ def test_webhook_that_refused_for_a_long_time_gets_the_message_at_once(world, st
 
 
 def test_only_message_that_cannot_have_arrived_counts_as_refused():
-    with socket.create_server(("127.0.0.1", 0)) as server, loader.create_session() as session:
+    with socket.create_server(("127.0.0.1", 0)) as server, create_session() as session:
         url = f"http://127.0.0.1:{server.getsockname()[1]}/secret"
-        with pytest.raises(loader.RequestError) as unanswered:
-            loader.post_to_webhook(session, url, "{}", 0.1)
-        assert not isinstance(unanswered.value, loader.WebhookRefusedError)
+        with pytest.raises(RequestError) as unanswered:
+            post_to_webhook(session, url, "{}", 0.1)
+        assert not isinstance(unanswered.value, WebhookRefusedError)
         server.close()
-        with pytest.raises(loader.WebhookRefusedError):
-            loader.post_to_webhook(session, url, "{}", 0.1)
+        with pytest.raises(WebhookRefusedError):
+            post_to_webhook(session, url, "{}", 0.1)
 
 
 def test_webhook_is_contacted_directly_if_proxy_fails(world, monkeypatch):
@@ -236,7 +250,7 @@ def test_webhook_is_contacted_directly_if_proxy_fails(world, monkeypatch):
     ],
 )
 def test_teams_webhook_payload_is_a_card(address):
-    message = json.loads(loader.format_webhook_payload(address, "node1 is active."))
+    message = json.loads(format_webhook_payload(address, "node1 is active."))
     assert message["attachments"][0]["content"]["body"][0]["text"] == "node1 is active."
 
 
@@ -258,34 +272,34 @@ DISCORD_BODY = '{"content": "up", "allowed_mentions": {"parse": []}}'
     ],
 )
 def test_webhook_payload_format_is_chosen_by_webhook_url(address, body):
-    assert loader.format_webhook_payload(address, "up") == body
+    assert format_webhook_payload(address, "up") == body
 
 
 MENTIONS = "worker@everyone.service writes to /srv/<!channel> & /srv/@here"
 
 
 def test_slack_shows_a_mention_as_text():
-    body = loader.format_webhook_payload("https://hooks.slack.com/services/a/b/c", MENTIONS)
+    body = format_webhook_payload("https://hooks.slack.com/services/a/b/c", MENTIONS)
     expected = "worker@everyone.service writes to /srv/&lt;!channel&gt; &amp; /srv/@here"
     assert json.loads(body) == {"text": expected}
 
 
 def test_discord_shows_a_mention_as_text():
-    body = json.loads(loader.format_webhook_payload(DISCORD, MENTIONS))
+    body = json.loads(format_webhook_payload(DISCORD, MENTIONS))
     assert body == {"content": MENTIONS, "allowed_mentions": {"parse": []}}
 
 
 @pytest.mark.parametrize("address", [f"{DISCORD}/slack", "https://chat.example.com/hooks/a"])
 def test_other_chat_shows_a_mention_as_text(address):
-    text = json.loads(loader.format_webhook_payload(address, MENTIONS))["text"]
+    text = json.loads(format_webhook_payload(address, MENTIONS))["text"]
     assert not [mention for mention in ("@everyone", "<!channel>", "@here") if mention in text]
     assert text.replace("\u200b", "") == MENTIONS
     plain = "worker@1.service: a -> b & c"
-    assert json.loads(loader.format_webhook_payload(address, plain))["text"] == plain
+    assert json.loads(format_webhook_payload(address, plain))["text"] == plain
 
 
 def test_discord_message_is_truncated_to_its_limit():
-    assert len(json.loads(loader.format_webhook_payload(DISCORD, "x" * 3000))["content"]) == 2000
+    assert len(json.loads(format_webhook_payload(DISCORD, "x" * 3000))["content"]) == 2000
 
 
 @pytest.mark.parametrize(
@@ -298,4 +312,4 @@ def test_discord_message_is_truncated_to_its_limit():
     ],
 )
 def test_only_discord_webhook_url_gets_confirmation_parameter(address, suffix):
-    assert loader.add_confirmation_parameter(address) == address + suffix
+    assert add_confirmation_parameter(address) == address + suffix

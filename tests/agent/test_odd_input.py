@@ -10,7 +10,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.agent.support import loader
+from agent import ConfigError
+from agent.config.release import parse_release, parse_unverified_generation
+from agent.protocol.context import apply_release_directives
+from agent.protocol.marker import (
+    MARKER_OPEN_TAG,
+    _compute_mac,
+    _encode_canonical_json,
+    compute_members_digest,
+    parse_marker,
+)
+from agent.protocol.rollout import RolloutStep
+from agent.util.http_types import HttpResponse
+from agent.util.json_codec import to_json
 from tests.agent.support.busy_node import open_busy_node
 from tests.agent.support.world import EVENTS, INSTANCE, LOAD_BALANCER
 from tests.support.http_server import Page
@@ -51,9 +63,9 @@ def read_peer_page(node):
 
 
 def parse_peer_page(node, page):
-    response = loader.HttpResponse(200, page, {}, is_complete=True)
-    with contextlib.suppress(loader.ConfigError):
-        return loader.parse_marker(node.world.make_context("node1"), "node3", response)
+    response = HttpResponse(200, page, {}, is_complete=True)
+    with contextlib.suppress(ConfigError):
+        return parse_marker(node.world.make_context("node1"), "node3", response)
     return None
 
 
@@ -81,14 +93,14 @@ def test_odd_but_signed_heartbeat_of_one_peer_does_not_demote(node, data):
     """Only a faulty agent could send this. It may ask for the role, but it cannot crash others."""
     node.restore()
     world = node.world
-    step = loader.RolloutStep(1, 1, node.release["application"]["version"], 0, "waits", "node3")
+    step = RolloutStep(1, 1, node.release["application"]["version"], 0, "waits", "node3")
     marker = world.make_marker("node3", job_due_times={"backup.timer": 1}, rollout_step=step)
     marker = marker._replace(vote=world.make_vote("node3"), enabled_units=("shop.service",))
-    members = loader.compute_members_digest(world.make_context("node3"))
-    fields = data.draw(mutate_document(loader.to_json(marker) | {"members": members}))
+    members = compute_members_digest(world.make_context("node3"))
+    fields = data.draw(mutate_document(to_json(marker) | {"members": members}))
     key = bytes.fromhex(world.keys[0])
-    fields["mac"] = loader._compute_mac(key, loader._encode_canonical_json(fields))
-    page = loader.MARKER_OPEN_TAG.encode() + encode_document(fields) + b"</script>"
+    fields["mac"] = _compute_mac(key, _encode_canonical_json(fields))
+    page = MARKER_OPEN_TAG.encode() + encode_document(fields) + b"</script>"
     world.serve_marker("node3", Page(page))
     assert_serves_without_errors(node)
 
@@ -100,11 +112,11 @@ def test_odd_but_signed_heartbeat_of_one_peer_does_not_demote(node, data):
 @given(st.data())
 def test_damaged_release_is_parsed_or_refused(node, data):
     damaged = data.draw(mutate(json.dumps(node.release).encode()))
-    with contextlib.suppress(loader.ConfigError):
-        assert loader.parse_unverified_generation(damaged) > 0
-    with contextlib.suppress(loader.ConfigError):
-        release = loader.parse_release(damaged)
-        context = loader.apply_release_directives(release, node.world.make_context("node1"), 0)
+    with contextlib.suppress(ConfigError):
+        assert parse_unverified_generation(damaged) > 0
+    with contextlib.suppress(ConfigError):
+        release = parse_release(damaged)
+        context = apply_release_directives(release, node.world.make_context("node1"), 0)
         assert len(context.order) % 2 == 1
 
 

@@ -2,7 +2,10 @@
 
 import pytest
 
-from tests.agent.support import loader
+from agent.service.evaluate import evaluate_service
+from agent.service.query import relevant_unit_names
+from agent.service.records import ServiceRecord
+from agent.service.systemd import ACTIVE_TARGET, INACTIVE_EXIT, STOP_UNIT, Unit
 
 WEB = "web.service"
 SOCKET = "admin.socket"
@@ -14,14 +17,14 @@ BOOT = "multi-user.target"
 UNFINISHED_BOOT = "graphical.target"
 ENABLED = "extras.target"
 UNUSED = "maintenance.target"
-RUNNING = {"ActiveState": "active", loader.INACTIVE_EXIT: "100"}
+RUNNING = {"ActiveState": "active", INACTIVE_EXIT: "100"}
 
 
 def is_started_by_name(service_type, wanted_by):
     """Return whether a standby would name an optional unit of a server that also has a socket."""
     properties = {
-        loader.ACTIVE_TARGET: {"Wants": f"{WEB} {SOCKET}"},
-        loader.STOP_UNIT: {},
+        ACTIVE_TARGET: {"Wants": f"{WEB} {SOCKET}"},
+        STOP_UNIT: {},
         WEB: {"Wants": f"{GROUP} {RUNNING_GROUP}"},
         GROUP: {"WantedBy": WEB},
         RUNNING_GROUP: {"WantedBy": WEB, **RUNNING},
@@ -36,11 +39,11 @@ def is_started_by_name(service_type, wanted_by):
     for name in properties.keys() & wanted_by:
         properties[name]["Wants"] = f"{properties[name].get('Wants', '')} {OPTIONAL}"
     defaults = {"LoadState": "loaded", "ActiveState": "inactive", "Type": "simple"}
-    units = {name: loader.Unit(defaults | {"Id": name} | own) for name, own in properties.items()}
-    queried = loader.relevant_unit_names(units, start_allowed=False)
-    queried |= {loader.ACTIVE_TARGET, loader.STOP_UNIT}
+    units = {name: Unit(defaults | {"Id": name} | own) for name, own in properties.items()}
+    queried = relevant_unit_names(units, start_allowed=False)
+    queried |= {ACTIVE_TARGET, STOP_UNIT}
     units = {name: unit for name, unit in units.items() if name in queried}
-    status = loader.evaluate_service(units, loader.ServiceRecord(start_allowed=False))
+    status = evaluate_service(units, ServiceRecord(start_allowed=False))
     assert OPTIONAL in [unit.name for unit in status.managed_units]
     return OPTIONAL in status.extra_start_units
 

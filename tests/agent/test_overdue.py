@@ -7,14 +7,26 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from agent.config.release import PATCH_WINDOW_SECONDS
+from agent.features.notification_messages import OVERDUE_TASK_DESCRIPTIONS
+from agent.features.overdue import (
+    RECURRING_TASKS,
+    UBUNTU_PRO_ATTACHMENT_PATH,
+    TaskFailures,
+    is_os_unsupported,
+    update_task_failures,
+)
+from agent.reporting.legacy_status import OVERDUE_CODES
+from agent.util.json_codec import read_json
+from agent.util.node_warning import NodeWarning
 from deploy.display.status import Screen
 from deploy.status.judging.cluster_view import ClusterView
 from deploy.status.reading.fetch import ClusterEndpoints, FetchResult
 from deploy.status.reading.node_view import build_node_view
-from tests.agent.support import loader
 from tests.agent.support.metrics import read_metrics
 from tests.agent.support.node_warnings import read_warnings
 from tests.agent.support.notifications import configure_webhook, list_messages, run_periods
+from tests.agent.support.patch_agent import agent_clock
 from tests.support.http_server import NOT_FOUND
 from tests.support.messages import assert_names
 
@@ -41,22 +53,22 @@ def revoke_webhook(world):
 
 def stall_updates(world):
     set_patch_window(world)
-    (world.paths.config_dir / "patched").write_text(f"{int(loader.time.time()) - DAY} waits\n")
+    (world.paths.config_dir / "patched").write_text(f"{int(agent_clock().time()) - DAY} waits\n")
 
 
 def keep_packages_back(world):
     set_patch_window(world)
-    (world.paths.config_dir / "patched").write_text(f"{int(loader.time.time())} done\n")
+    (world.paths.config_dir / "patched").write_text(f"{int(agent_clock().time())} done\n")
     (world.paths.config_dir / "kept_back").touch()
 
 
 def outlive_os_support(world):
     (world.root / "etc/os-release").write_text('NAME="x"\nVERSION_CODENAME=jammy\n')
-    loader.time.ahead_seconds += 2 * 365 * DAY
+    agent_clock().ahead_seconds += 2 * 365 * DAY
 
 
 def attach_ubuntu_pro(world):
-    file = world.root / loader.UBUNTU_PRO_ATTACHMENT_PATH
+    file = world.root / UBUNTU_PRO_ATTACHMENT_PATH
     file.parent.mkdir(parents=True)
     file.touch()
 
@@ -88,7 +100,7 @@ def backdate_failures(world, seconds):
 
 def render_status_output(world):
     """Return what the operator's `status` command prints for this node."""
-    date = time.strftime("%a, %d %b %Y %H:%M:%S GMT", time.gmtime(loader.time.time()))
+    date = time.strftime("%a, %d %b %Y %H:%M:%S GMT", time.gmtime(agent_clock().time()))
     status = FetchResult(200, date=date, body=world.paths.status.read_bytes())
     node = build_node_view(
         SimpleNamespace(name="node1", zone=1, private_ip="-", public_ip="-"),
@@ -100,12 +112,12 @@ def render_status_output(world):
     return Screen(cluster, width=400).render(view).plain
 
 
-@pytest.mark.parametrize("name", loader.RECURRING_TASKS)
+@pytest.mark.parametrize("name", RECURRING_TASKS)
 def test_recurring_task_that_fails_for_days_is_reported_as_overdue(world, name):
     stop, hint, disable = FAILURES[name]
     stop(world)
     run_periods(world, 2)
-    days = loader.RECURRING_TASKS[name].grace_days
+    days = RECURRING_TASKS[name].grace_days
     backdate_failures(world, days * DAY - 60)
     run_periods(world)
     assert world.read_status()["overdue"][name] == ""
@@ -113,10 +125,8 @@ def test_recurring_task_that_fails_for_days_is_reported_as_overdue(world, name):
     backdate_failures(world, days * DAY)
     run_periods(world, 2)
     assert hint in world.read_status()["overdue"][name]
-    assert hint in str(
-        loader.NodeWarning(*read_warnings(world)[loader.OVERDUE_CODES[name]].values())
-    )
-    assert loader.RECURRING_TASKS[name].warning.message[:20] in render_status_output(world)
+    assert hint in str(NodeWarning(*read_warnings(world)[OVERDUE_CODES[name]].values()))
+    assert RECURRING_TASKS[name].warning.message[:20] in render_status_output(world)
     assert read_metrics(world)[f"overdue {name}"] == 1
     assert world.read_marker_for("node2").overdue_tasks == (name,)
     disable(world)
@@ -133,7 +143,7 @@ def test_witness_is_overdue_until_a_round_finds_no_updates_for_it(world):
     remedy = read_warnings(world)["updates_overdue"]["remedy"]
     assert_names(remedy, "apt-get upgrade", "reboot", "`active-passive patch`")
     assert "undrain" not in remedy
-    (world.paths.config_dir / "patched").write_text(f"{int(loader.time.time())} done\n")
+    (world.paths.config_dir / "patched").write_text(f"{int(agent_clock().time())} done\n")
     run_periods(world, 2)
     assert "updates_overdue" not in read_warnings(world)
 
@@ -155,7 +165,7 @@ def test_release_site_that_stops_answering_is_reported_within_minutes(world):
     run_periods(world, 2)
     assert not read_warnings(world)
     # The warning must not come back after a reboot.
-    assert loader.read_json(world.paths.overdue_state, loader.TaskFailures).failing_since == {}
+    assert read_json(world.paths.overdue_state, TaskFailures).failing_since == {}
 
 
 def test_new_cluster_has_no_overdue_tasks(world):
@@ -171,23 +181,23 @@ def test_record_of_failures_is_created_once_while_no_task_fails(world):
     world.advance_clock(3600)
     run_periods(world)
     assert world.paths.overdue_state.stat().st_mtime_ns == created.st_mtime_ns
-    assert loader.read_json(world.paths.overdue_state, loader.TaskFailures).failing_since == {}
+    assert read_json(world.paths.overdue_state, TaskFailures).failing_since == {}
 
 
 def test_os_updates_are_not_overdue_before_first_maintenance_window_ends(world):
     set_patch_window(world)
     run_periods(world, 2)
-    for seconds, is_reported in ((7 * DAY + loader.PATCH_WINDOW_SECONDS, False), (8 * DAY, True)):
+    for seconds, is_reported in ((7 * DAY + PATCH_WINDOW_SECONDS, False), (8 * DAY, True)):
         backdate_failures(world, seconds)
         run_periods(world, 2)
         assert bool(world.read_status()["overdue"]["updates"]) == is_reported
 
 
-@pytest.mark.parametrize("name", loader.RECURRING_TASKS)
+@pytest.mark.parametrize("name", RECURRING_TASKS)
 def test_downtime_and_clock_steps_do_not_make_tasks_overdue(world, name):
     FAILURES[name][0](world)
     for days in (0, 30, 400, -400):
-        loader.time.ahead_seconds += days * DAY
+        agent_clock().ahead_seconds += days * DAY
         run_periods(world, 2)
         assert not any(world.read_status()["overdue"].values()), days
 
@@ -201,7 +211,7 @@ def test_active_node_notifies_webhook_once_about_overdue_tasks_of_peers(world):
         )
     run_periods(world, 3)
     (message,) = list_messages(world)[1:]
-    assert_names(message, loader.OVERDUE_TASK_DESCRIPTIONS["updates"], "node3")
+    assert_names(message, OVERDUE_TASK_DESCRIPTIONS["updates"], "node3")
     assert "node2" not in message
 
 
@@ -216,11 +226,11 @@ def test_active_node_notifies_webhook_once_about_overdue_tasks_of_peers(world):
     ],
 )
 def test_failure_duration_of_recurring_task_excludes_node_downtime(last, now, since):
-    assert loader.update_task_failures(loader.TaskFailures(*last), ["x"], now) == (
+    assert update_task_failures(TaskFailures(*last), ["x"], now) == (
         now,
         {"x": since},
     )
-    assert loader.update_task_failures(loader.TaskFailures(*last), [], now) == (now, {})
+    assert update_task_failures(TaskFailures(*last), [], now) == (now, {})
 
 
 def test_recorded_failures_of_recurring_tasks_survive_reboot(world):
@@ -243,5 +253,5 @@ def test_recorded_failures_of_recurring_tasks_survive_reboot(world):
 @pytest.mark.parametrize("codename", ["jammy", "noble", "resolute", "bookworm", "trixie"])
 def test_every_supported_os_version_has_end_of_life_date(world, codename):
     (world.root / "etc/os-release").write_text(f"VERSION_CODENAME={codename}\n")
-    world.advance_clock(1_950_000_000 - loader.time.time())  # This is in October 2031.
-    assert loader.is_os_unsupported(SimpleNamespace(paths=world.paths))
+    world.advance_clock(1_950_000_000 - agent_clock().time())  # This is in October 2031.
+    assert is_os_unsupported(SimpleNamespace(paths=world.paths))

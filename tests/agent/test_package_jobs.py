@@ -9,7 +9,12 @@ from pathlib import Path
 import pytest
 
 from agent.installer.cron import convert_cron_file
-from tests.agent.support import loader
+from agent.reporting.package_jobs import (
+    PACKAGE_CRON_ADVICE,
+    PACKAGE_TIMER_ADVICE,
+    describe_package_jobs,
+)
+from agent.util.paths import Paths
 from tests.agent.support.node_warnings import read_warnings
 from tests.support.messages import assert_names
 
@@ -20,7 +25,7 @@ CRON_LINE = "*/5 * * * * root poll\n"
 
 @pytest.fixture
 def paths(tmp_path):
-    paths = loader.Paths(str(tmp_path))
+    paths = Paths(str(tmp_path))
     write(paths, "/etc/bootstrap/loader.conf")
     write(paths, "/usr/sbin/cron")
     return paths
@@ -51,8 +56,8 @@ def enable(paths, unit, target="timers.target"):
 
 def list_findings(paths):
     """Return the timer or cron file that each warning names."""
-    advice = (loader.PACKAGE_TIMER_ADVICE, loader.PACKAGE_CRON_ADVICE)
-    warnings = [line for line in loader.describe_package_jobs(paths) if line not in advice]
+    advice = (PACKAGE_TIMER_ADVICE, PACKAGE_CRON_ADVICE)
+    warnings = [line for line in describe_package_jobs(paths) if line not in advice]
     return [re.search(r"/etc/\S+|\S+\.timer", line)[0] for line in warnings]
 
 
@@ -60,14 +65,14 @@ def test_jobs_of_added_package_are_listed_with_advice_until_they_are_tied(paths)
     timer_file = "/lib/systemd/system/poll.timer"
     install_package(paths, "poller", {"/etc/cron.d/poller": CRON_LINE, timer_file: ""})
     enable(paths, "poll.timer")
-    timer, timer_advice, cron_file, cron_advice = loader.describe_package_jobs(paths)
+    timer, timer_advice, cron_file, cron_advice = describe_package_jobs(paths)
     assert_names(timer, "poll.timer", " poller")
     assert_names(cron_file, "/etc/cron.d/poller", " poller")
-    assert (timer_advice, cron_advice) == (loader.PACKAGE_TIMER_ADVICE, loader.PACKAGE_CRON_ADVICE)
+    assert (timer_advice, cron_advice) == (PACKAGE_TIMER_ADVICE, PACKAGE_CRON_ADVICE)
     enable(paths, "poll.timer", "active.target")
     guarded = CRON_LINE.replace("poll", "systemctl is-active --quiet active.target && poll")
     Path(paths.root, "etc/cron.d/poller").write_text(guarded)
-    assert [*loader.describe_package_jobs(paths)] == []
+    assert [*describe_package_jobs(paths)] == []
 
 
 @pytest.mark.parametrize(

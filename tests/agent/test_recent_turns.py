@@ -4,7 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.agent.support import loader
+from agent.features.recent_turns import RecentTurns, compute_failing_seconds, record_own_turn
+from agent.service.failures import read_check_failure
+from agent.service.status import ServiceStatus
+from agent.service.systemd import INACTIVE_ENTER, SERVICE_CHECK_UNIT, Unit
+from agent.util.files import hash_file
+from agent.util.reason import Reason
 from tests.agent.support.node_warnings import read_warnings
 from tests.agent.test_application_update import NEW, OLD, STEP, adopt_application
 
@@ -60,7 +65,7 @@ def test_warning_about_failed_start_ends_with_new_version(world):
     hand_over(world)
     assert "last_start_failed" in read_warnings(world)
 
-    build = loader.hash_file(world.paths.agent_file)[:12]
+    build = hash_file(world.paths.agent_file)[:12]
     world.peer_builds = dict.fromkeys(world.peers, (build, True))
     world.set_peer_active("node2", is_serving=True, rollout_step=STEP._replace(node="node1"))
     adopt_application(world, NEW)
@@ -76,7 +81,7 @@ def test_failure_that_ends_the_turn_at_once_has_a_time(world):
     world.systemd.state_after_start = "active"
     world.run()
     world.systemd.units[UNIT] = "failed"
-    world.systemd.properties[UNIT] = {loader.INACTIVE_ENTER: "1500000"}  # This precedes the stop.
+    world.systemd.properties[UNIT] = {INACTIVE_ENTER: "1500000"}  # This precedes the stop.
     world.set_peer_voting("node2", is_candidate=True)
     world.run()
     assert not world.is_active
@@ -84,21 +89,21 @@ def test_failure_that_ends_the_turn_at_once_has_a_time(world):
 
 
 def test_errors_of_a_start_that_has_succeeded_do_not_count_for_a_later_failure():
-    turns = loader.RecentTurns()
-    outage = loader.Reason("service_failed", "the service failed")
+    turns = RecentTurns()
+    outage = Reason("service_failed", "the service failed")
     cycles = [(100, "starting", outage), (110, "serving", None), (118, "serving", None)]
     for now, role, node_outage in [*cycles, (120, "serving", outage)]:
         result = SimpleNamespace(
             state=SimpleNamespace(term=1, phase_since=100, role=role, node_outage=node_outage),
             view=SimpleNamespace(
-                observation=SimpleNamespace(now_seconds=now, service=loader.ServiceStatus())
+                observation=SimpleNamespace(now_seconds=now, service=ServiceStatus())
             ),
             context=SimpleNamespace(application=None),
         )
-        turns = loader.record_own_turn(turns, result)
+        turns = record_own_turn(turns, result)
         if node_outage:
             turns = turns._replace(unserved_since=now)
-    assert loader.compute_failing_seconds(turns, result) == 10
+    assert compute_failing_seconds(turns, result) == 10
 
 
 def test_interrupted_start_without_a_failure_leaves_no_warning(world):
@@ -112,5 +117,5 @@ def test_interrupted_start_without_a_failure_leaves_no_warning(world):
 def test_only_a_known_record_of_the_check_is_published(world, record):
     if record:
         world.paths.check_failure.write_text(record)
-    units = {loader.SERVICE_CHECK_UNIT: loader.Unit({"ActiveState": "failed"})}
-    assert loader.read_check_failure(world.paths, units) == ""
+    units = {SERVICE_CHECK_UNIT: Unit({"ActiveState": "failed"})}
+    assert read_check_failure(world.paths, units) == ""

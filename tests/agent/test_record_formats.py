@@ -10,8 +10,21 @@ from pathlib import Path
 
 import pytest
 
+from agent.config.service_stop import ServiceStop
+from agent.data.record import DataRecord, RememberedPlace
+from agent.data.unlisted import UnlistedData, UnlistedPlace
+from agent.features.availability_notifications import AvailabilityMessage, AvailabilityState
+from agent.features.changed_installation import PackageRecord
+from agent.features.kill_notifications import ReportedKills
+from agent.features.killed_stop import KilledStop
+from agent.protocol.directory_report import DirectoryReport
+from agent.protocol.job_schedule import FailedRun
+from agent.protocol.patch_trial import PatchTrial, PatchTrialFailure
+from agent.protocol.sent_notification import SentNotification
+from agent.protocol.state import JobWait
+from agent.reporting.outages import Outage, OutageTracker
+from agent.util.json_codec import from_json, to_json
 from tests.agent import format_examples as examples
-from tests.agent.support import loader
 from tests.support.recordings import make_recordings_fixture
 
 RECORDED = Path(__file__).parent / "recorded"
@@ -20,9 +33,9 @@ ROLLOUT_STEP = examples.ROLLOUT_STEP._replace(previous_version="shop 0000000d")
 SCHEDULE = examples.SCHEDULE._replace(
     revision=61,
     running_since={"backup.service": 1_789_999_062},
-    failed_runs={"report.service": loader.FailedRun(at=1_789_999_063, node="node3", term=64)},
+    failed_runs={"report.service": FailedRun(at=1_789_999_063, node="node3", term=64)},
 )
-NOTIFICATION = loader.SentNotification(
+NOTIFICATION = SentNotification(
     sequence_number=65,
     webhook_id="id-of-webhook",
     active_node="node2",
@@ -31,8 +44,8 @@ NOTIFICATION = loader.SentNotification(
     failed_rollout_id="id-of-rollout",
     partial_outage_id="id-of-outage",
 )
-KILLS = loader.ReportedKills(last_message="shop.service was killed", units=("shop.service",))
-PLACE = loader.UnlistedPlace(path="/opt/late", evidence="owned", can_be_shared=False)
+KILLS = ReportedKills(last_message="shop.service was killed", units=("shop.service",))
+PLACE = UnlistedPlace(path="/opt/late", evidence="owned", can_be_shared=False)
 
 RECORDS = {
     "marker": examples.MARKER._replace(
@@ -54,7 +67,7 @@ RECORDS = {
         backoff=examples.STATE.backoff._replace(
             needed_longer_start=True, start_doublings=3, has_failed_start=True, has_given_way=True
         ),
-        job_wait=loader.JobWait(
+        job_wait=JobWait(
             started_at=4970.5,
             needed_at=4971.5,
             jobs=("backup.service",),
@@ -68,7 +81,7 @@ RECORDS = {
         key_fingerprint="fingerprint-of-key",
         application=examples.RELEASE.application._replace(encrypted_secrets="c2VjcmV0cw=="),
     ),
-    "stop": loader.ServiceStop(
+    "stop": ServiceStop(
         node="node1",
         drained=("node2",),
         held=("node1", "node3"),
@@ -82,10 +95,10 @@ RECORDS = {
     "schedule": SCHEDULE,
     "news": examples.NEWS._replace(
         warning_ended_at={"disk_full": 1_789_999_073.5},
-        availability=loader.AvailabilityState(
+        availability=AvailabilityState(
             last_sent=NOTIFICATION,
-            tracker=loader.OutageTracker(
-                outage=loader.Outage(
+            tracker=OutageTracker(
+                outage=Outage(
                     began_at=1_789_999_074.5,
                     last_seen_at=1_789_999_075.5,
                     was_start_seen=True,
@@ -100,23 +113,23 @@ RECORDS = {
             is_length_known=True,
             changed_since=1_789_999_080.5,
             waiting_since=1_789_999_081.5,
-            due_message=loader.AvailabilityMessage(text="node2 serves.", facts=NOTIFICATION),
+            due_message=AvailabilityMessage(text="node2 serves.", facts=NOTIFICATION),
         ),
         reported_kills=KILLS,
         pending_kills=KILLS._replace(units=("worker.service",)),
     ),
     "reported_kills": KILLS,
-    "killed_stop": loader.KilledStop(
+    "killed_stop": KilledStop(
         killed_at=1_789_999_082,
         message="shop.service was killed",
         first_unit="shop.service",
         other_units=("worker.service",),
     ),
-    "patch_trial": loader.PatchTrial(
+    "patch_trial": PatchTrial(
         due_at=1_789_999_083,
         peers_on_trial=("node2",),
         role_losses=84,
-        failure=loader.PatchTrialFailure(
+        failure=PatchTrialFailure(
             due_at=1_789_999_085,
             cause="its service failed",
             updated_nodes=("node2", "node3"),
@@ -125,12 +138,10 @@ RECORDS = {
         ),
         ended_outage_at=1_789_999_086,
     ),
-    "packages": loader.PackageRecord(
-        installed_at=1_789_999_087.5, present=("nginx",), removed=("redis",)
-    ),
+    "packages": PackageRecord(installed_at=1_789_999_087.5, present=("nginx",), removed=("redis",)),
     # These have the keys that 0.18.0 has added.
     "marker-directories": examples.MARKER._replace(
-        directories=loader.DirectoryReport(
+        directories=DirectoryReport(
             new=("/srv/new",),
             unlisted=("/srv/dropped",),
             has_files={"/srv/asked": True},
@@ -139,10 +150,10 @@ RECORDS = {
         )
     ),
     "release-from-file": examples.RELEASE._replace(file_settings=("stop_seconds",)),
-    "data_record": loader.DataRecord(
-        places=(loader.RememberedPlace(place=PLACE, since=1_789_999_088.5),), is_search_owed=True
+    "data_record": DataRecord(
+        places=(RememberedPlace(place=PLACE, since=1_789_999_088.5),), is_search_owed=True
     ),
-    "unlisted_data": loader.UnlistedData(
+    "unlisted_data": UnlistedData(
         places=(PLACE,),
         directories=("/srv/shared",),
         local_directories=("/srv/local",),
@@ -160,9 +171,9 @@ pytestmark = pytest.mark.parametrize(
 
 
 def test_record_is_written_with_every_recorded_key(recorded, name):
-    recorded.assert_kept(f"records/{name}.json", json.dumps(loader.to_json(RECORDS[name])))
+    recorded.assert_kept(f"records/{name}.json", json.dumps(to_json(RECORDS[name])))
 
 
 def test_every_recorded_key_is_read(recorded, name):
     fields = json.loads(recorded.read(f"records/{name}.json"))
-    assert loader.from_json(type(RECORDS[name]), fields) == RECORDS[name]
+    assert from_json(type(RECORDS[name]), fields) == RECORDS[name]

@@ -6,9 +6,15 @@ import subprocess
 
 import pytest
 
+from agent.config.settings import AgentSettings
+from agent.update.embedded_files import EMBEDDED_FILES
+from agent.update.install import apply_file_changes, find_outdated_files
+from agent.update.manifest import find_file_conflict, update_manifest
+from agent.update.trial import read_trial_id, record_good_trial_run, save_rollback_snapshot
+from agent.util.paths import Paths
 from deploy.util.checkout import CHECKOUT_DIR
-from tests.agent.support import loader
 from tests.agent.support.fake_systemd import write_program
+from tests.agent.support.patch_agent import patch_agent
 from tests.agent.support.world import wait_until
 
 UNDO = (CHECKOUT_DIR / "agent/scripts/undo.sh").read_text(encoding="utf-8")
@@ -20,7 +26,7 @@ exec /bin/ln "$@"
 
 
 def test_started_rollback_completes_even_if_update_is_confirmed_meanwhile(tmp_path):
-    paths = loader.Paths(str(tmp_path))
+    paths = Paths(str(tmp_path))
     for path in (
         paths.agent_file,
         paths.agent_unit,
@@ -28,7 +34,7 @@ def test_started_rollback_completes_even_if_update_is_confirmed_meanwhile(tmp_pa
         tmp_path / "bin/sync",
     ):
         write_program(path, "exit")
-    loader.save_rollback_snapshot(
+    save_rollback_snapshot(
         paths, [paths.agent_file, paths.agent_unit], "undo.timer", "0123456789ab\n"
     )
     paths.rollback_ready_flag.touch()
@@ -40,8 +46,8 @@ def test_started_rollback_completes_even_if_update_is_confirmed_meanwhile(tmp_pa
     env = os.environ | {"PATH": f"{tmp_path}/bin:{os.environ['PATH']}"}
     with subprocess.Popen(["sh", "-c", script], env=env) as undo:
         wait_until((tmp_path / "begun").exists)
-        trial = loader.read_trial_id(paths)
-        loader.record_good_trial_run(trial, trial, paths)  # The second good run ends here.
+        trial = read_trial_id(paths)
+        record_good_trial_run(trial, trial, paths)  # The second good run ends here.
         (tmp_path / "gate").write_text("")
     assert undo.returncode == 0
     assert [path.read_text() for path in (paths.agent_file, paths.agent_unit)] == [
@@ -51,14 +57,14 @@ def test_started_rollback_completes_even_if_update_is_confirmed_meanwhile(tmp_pa
 
 @pytest.mark.parametrize("had_covers", [False, True])
 def test_rollback_to_agent_without_covers_first_removes_them(tmp_path, had_covers):
-    paths = loader.Paths(str(tmp_path))
+    paths = Paths(str(tmp_path))
     unit = paths.agent_unit.with_name("local-copies.service")
     write_program(paths.agent_file, "exit")
     write_program(tmp_path / "bin/sync", "exit")
     write_program(tmp_path / "bin/systemctl", f'grep -q new {unit} && echo "$@"; exit 0')
     if had_covers:
         write_program(unit, "old")
-    loader.save_rollback_snapshot(paths, [unit], "undo.timer", "")
+    save_rollback_snapshot(paths, [unit], "undo.timer", "")
     unit.unlink(missing_ok=True)
     write_program(unit, "new")
     env = os.environ | {"PATH": f"{tmp_path}/bin:{os.environ['PATH']}"}
@@ -68,22 +74,22 @@ def test_rollback_to_agent_without_covers_first_removes_them(tmp_path, had_cover
 
 
 def test_agent_can_update_its_files_after_config_backup_is_restored(tmp_path, monkeypatch):
-    paths = loader.Paths(str(tmp_path))
+    paths = Paths(str(tmp_path))
     unit = "systemd/new.service"
     paths.config_dir.mkdir(parents=True)
-    monkeypatch.setattr(loader, "read_nodes", lambda _: {"node1": {}})
+    patch_agent(monkeypatch, read_nodes=lambda _: {"node1": {}})
 
     def install():
         """Install all files. Return the file conflict, or an empty string."""
-        changed = loader.find_outdated_files(paths, loader.AgentSettings(), None)
-        reason = paths.installed_flag.exists() and loader.find_file_conflict(paths, changed)
-        loader.update_manifest(paths, changed)
-        loader.apply_file_changes(changed)
+        changed = find_outdated_files(paths, AgentSettings(), None)
+        reason = paths.installed_flag.exists() and find_file_conflict(paths, changed)
+        update_manifest(paths, changed)
+        apply_file_changes(changed)
         paths.installed_flag.touch()
         return str(reason or "")
 
     def install_unit(text):
-        monkeypatch.setitem(loader.EMBEDDED_FILES, unit, text)
+        monkeypatch.setitem(EMBEDDED_FILES, unit, text)
         return install()
 
     install()

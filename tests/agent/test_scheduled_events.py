@@ -8,11 +8,13 @@ from itertools import pairwise
 
 import pytest
 
-from tests.agent.support import loader
+from agent.protocol.rank import Rank, Tier
+from agent.util.clocks import read_boot_clock
+from tests.agent.support.patch_agent import agent_clock
 from tests.agent.support.world import EVENTS
 from tests.support.http_server import SILENT, Page
 
-EVENT_PENDING_RANK = loader.Rank(loader.Tier.LAST_RESORT, 0, 0)
+EVENT_PENDING_RANK = Rank(Tier.LAST_RESORT, 0, 0)
 
 
 @pytest.fixture
@@ -28,7 +30,7 @@ def set_peer_taking_over(world, peer):
 
     def page(_):
         shown = world.read_marker_for(peer)
-        is_candidate = shown is not None and shown.rank.tier >= loader.Tier.LAST_RESORT_ACTIVE
+        is_candidate = shown is not None and shown.rank.tier >= Tier.LAST_RESORT_ACTIVE
         fields = {
             "is_candidate": is_candidate,
             "is_active": is_candidate and shown.relinquished_ms > 0,
@@ -78,7 +80,7 @@ def test_service_must_stop_before_azure_interrupts_the_vm(
     world.join_unit("writer.service", "active")
     world.start_as_active()
     set_peer_taking_over(world, "node2")
-    not_before = formatdate(loader.time.time() + notice_seconds, usegmt=True)
+    not_before = formatdate(agent_clock().time() + notice_seconds, usegmt=True)
     world.announce_events("Freeze", NotBefore=not_before)
     assert_handed_over(world, world.run(), "Freeze")
     _, seconds = (world.paths.runtime_dir / "planned").read_text().split()
@@ -236,7 +238,7 @@ def record_event_requests(world):
     times = []
 
     def page(_):
-        times.append(loader.read_boot_clock())
+        times.append(read_boot_clock())
         return document
 
     world.serve_metadata(EVENTS, page)

@@ -2,19 +2,21 @@
 
 import pytest
 
-from tests.agent.support import loader
+from agent.service.query import refresh_service_status
+from agent.service.records import read_service_record
+from tests.agent.support.patch_agent import agent_clock
 
 
 @pytest.mark.parametrize("text", [" \n", "soon", "\0\0\0 other.service", "1.5 other.service"])
 def test_corrupt_list_of_stopped_units_does_not_demote_node(world, text):
     world.join_unit("web.service", "active")
-    until = int(loader.time.time()) + 3600
+    until = int(agent_clock().time()) + 3600
     world.adopt_release(world.make_release(prefer={"node": "node1", "until": until}))
     world.paths.manually_stopped_units.write_text(text)
     assert world.run().code == 0
     assert world.is_active
     assert world.read_status()["prefer"] == "node1"
-    assert loader.read_service_record(world.paths).manually_stopped_units == ()
+    assert read_service_record(world.paths).manually_stopped_units == ()
 
 
 @pytest.mark.slow
@@ -36,6 +38,6 @@ def test_units_that_systemd_listed_during_an_installation_may_be_incomplete(worl
     """On a busy node, that answer is still the latest one when the installation has ended."""
     world.join_unit("web.service")
     world.paths.setup_checksums.touch()
-    assert loader.refresh_service_status(world.paths, ("web.service",)).may_have_new_units
+    assert refresh_service_status(world.paths, ("web.service",)).may_have_new_units
     (world.paths.config_dir / "setup.done").touch()
-    assert not loader.refresh_service_status(world.paths, ("web.service",)).may_have_new_units
+    assert not refresh_service_status(world.paths, ("web.service",)).may_have_new_units

@@ -9,11 +9,24 @@ from pathlib import Path
 
 import pytest
 
+from agent.config.release import parse_release
 from agent.installer.description import CHECK_UNIT
 from agent.installer.units import get_drop_in_path
+from agent.service.query import refresh_service_status
+from agent.service.records import read_service_record
+from agent.service.systemd import (
+    ACTIVE_ENTER,
+    ACTIVE_TARGET,
+    DISK_UNIT,
+    INACTIVE_ENTER,
+    INACTIVE_EXIT,
+    STATE_CHANGE,
+    sentinel_name,
+)
+from agent.update.release_client import describe_release_changes
 from deploy.node_programs import hold_program
-from tests.agent.support import loader
 from tests.agent.support.node_warnings import list_codes
+from tests.agent.support.patch_agent import agent_clock
 
 UNIT = "writer.service"
 OTHER = "mail.service"
@@ -31,8 +44,8 @@ def world(world):
 def query_status(world, states):
     """Return the status of an active node whose units have these states."""
     world.paths.start_allowed_flag.write_text(f"10 {' '.join(states)}\n")
-    world.systemd.units = {loader.ACTIVE_TARGET: "active"} | states
-    return loader.refresh_service_status(world.paths, tuple(states))
+    world.systemd.units = {ACTIVE_TARGET: "active"} | states
+    return refresh_service_status(world.paths, tuple(states))
 
 
 def format_timestamp(seconds):
@@ -56,7 +69,7 @@ def record_update(world, began_at, ended_at=None, name="writer"):
     log = ""
     for seconds, state in [(began_at, "half-configured"), (ended_at, "installed")]:
         if seconds:
-            local_time = time.localtime(loader.time.time() - loader.time.monotonic() + seconds)
+            local_time = time.localtime(agent_clock().time() - agent_clock().monotonic() + seconds)
             log += f"{time.strftime('%F %T', local_time)} status {state} {name}:amd64 1.0\n"
     log_path = Path(world.paths.root, "var/log/dpkg.log")
     log_path.parent.mkdir(exist_ok=True)
@@ -85,7 +98,7 @@ def test_stop_by_package_keeps_role_is_not_saved_and_ends_with_the_update(world)
     world.run()
     assert world.is_active
     assert world.systemd.units[UNIT] == "inactive"
-    assert loader.read_service_record(world.paths).manually_stopped_units == ()
+    assert read_service_record(world.paths).manually_stopped_units == ()
     record_update(world, STOPPED_AT - 5, STOPPED_AT + 5)
     world.systemd.state_after_start = "activating"
     world.run()
@@ -159,7 +172,7 @@ def test_end_of_update_starts_nothing_beside_a_manual_stop(world):
     record_update(world, STOPPED_AT - 5, STOPPED_AT + 5)
     world.run()
     assert world.systemd.units[UNIT] == "inactive", "it might require the other unit"
-    assert loader.read_service_record(world.paths).manually_stopped_units == (OTHER,)
+    assert read_service_record(world.paths).manually_stopped_units == (OTHER,)
 
 
 def test_switchover_to_active_node_keeps_the_record_of_a_manual_stop(world):
@@ -169,7 +182,7 @@ def test_switchover_to_active_node_keeps_the_record_of_a_manual_stop(world):
         world.set_peer_voting(peer, unfit=True)
     world.run()
     assert world.is_active
-    until = int(loader.time.time()) + 3600
+    until = int(agent_clock().time()) + 3600
     world.adopt_release(world.make_release(prefer={"node": "node1", "until": until}))
     world.run()
     assert world.paths.manually_stopped_units.read_text() == f"{until} {UNIT}"
@@ -227,11 +240,11 @@ def test_held_node_advises_only_start(held):
 
 
 def test_held_node_mounts_the_disk_again_and_starts_nothing_else(held):
-    held.join_unit(loader.DISK_UNIT)
+    held.join_unit(DISK_UNIT)
     held.run()
-    held.systemd.units[loader.DISK_UNIT] = "failed"
+    held.systemd.units[DISK_UNIT] = "failed"
     held.run()
-    assert held.systemd.units[loader.DISK_UNIT] == "active"
+    assert held.systemd.units[DISK_UNIT] == "active"
     assert held.systemd.units[UNIT] == "inactive"
 
 
@@ -266,10 +279,10 @@ def test_history_has_each_stop_and_start_once(held):
 )
 def test_release_is_attributed_to_the_command_that_published_it(world, before, after, command):
     old, new = (
-        loader.parse_release(json.dumps(world.make_release(**fields)).encode())
+        parse_release(json.dumps(world.make_release(**fields)).encode())
         for fields in (before, after)
     )
-    assert loader.describe_release_changes(new, old, 0) == command
+    assert describe_release_changes(new, old, 0) == command
 
 
 # ---- Stops beside a start
@@ -344,7 +357,7 @@ def test_start_that_systemd_may_abort_cannot_pass_for_an_operators_stop(world, p
         "docker.service": {"WantedBy": "multi-user.target"},
     }
     status = query_status(world, dict.fromkeys((UNIT, OTHER, CHECK_UNIT), "activating"))
-    assert set(status.early_sentinels) == set(map(loader.sentinel_name, early))
+    assert set(status.early_sentinels) == set(map(sentinel_name, early))
 
 
 @pytest.mark.parametrize("is_recorded", [True, False])
@@ -354,7 +367,7 @@ def test_new_turn_confirms_only_a_stop_that_would_survive_a_reboot(world, is_rec
     stop_unit(world)
     if is_recorded:
         world.paths.manually_stopped_units.write_text(f"0 {UNIT}")
-    states = {UNIT: "inactive", CHECK_UNIT: "activating", loader.ACTIVE_TARGET: "inactive"}
+    states = {UNIT: "inactive", CHECK_UNIT: "activating", ACTIVE_TARGET: "inactive"}
     status = query_status(world, states)
     assert list_codes(status) == (["stopped_by_hand"] if is_recorded else [])
     assert all(f"systemctl start {UNIT}" in warning.remedy for warning in status.warnings)
@@ -372,13 +385,13 @@ def test_stop_is_confirmed_for_a_wanted_server_and_resumed_past_a_start_limit(wo
 def test_start_of_a_stopped_unit_is_cancelled_if_it_still_waits_for_another_unit(world):
     world.paths.manually_stopped_units.write_text(f"0 {UNIT}")
     world.systemd.properties = {UNIT: {"Job": "7"}}
-    states = {UNIT: "inactive", loader.ACTIVE_TARGET: "inactive"}
+    states = {UNIT: "inactive", ACTIVE_TARGET: "inactive"}
     assert query_status(world, states).queued_held_starts == ("7",)
 
 
 # ---- Exit code 0
 
-EXITED = {loader.INACTIVE_ENTER: format_timestamp(STOPPED_AT)}
+EXITED = {INACTIVE_ENTER: format_timestamp(STOPPED_AT)}
 LISTED = {"DropInPaths": get_drop_in_path(UNIT)}
 
 
@@ -387,7 +400,7 @@ LISTED = {"DropInPaths": get_drop_in_path(UNIT)}
     [
         pytest.param(LISTED, "failed", (), id="service table"),
         pytest.param({}, "running", (UNIT,), id="setup script"),
-        pytest.param({loader.INACTIVE_EXIT: "2000000"}, "failed", (), id="during its start"),
+        pytest.param({INACTIVE_EXIT: "2000000"}, "failed", (), id="during its start"),
         pytest.param(LISTED | {"TriggeredBy": "writer.socket"}, "running", (), id="socket"),
     ],
 )
@@ -415,7 +428,7 @@ def test_exit_during_an_update_is_no_failure(world):
 def test_service_is_starting_for_as_long_as_its_check_can_succeed(world, server, state):
     """If the check merely counted as stalled, the node would get clients after `start_seconds`."""
     world.join_unit(CHECK_UNIT)
-    world.systemd.properties = {CHECK_UNIT: {loader.STATE_CHANGE: "1"}}
+    world.systemd.properties = {CHECK_UNIT: {STATE_CHANGE: "1"}}
     world.systemd.stop_requested_at = {UNIT: 5} if server == "inactive" else {}
     status = query_status(world, {UNIT: server, CHECK_UNIT: "activating"})
     assert status.with_start_timeout(0).state == state
@@ -432,7 +445,7 @@ def test_unit_that_a_new_version_has_removed_does_not_count_as_failed(world):
         (UNIT, 0.5, 9, ["unit_failed_early"]),
         (UNIT, 0.5, 3, []),
         (UNIT, 4, 9, []),
-        (loader.DISK_UNIT, 0.5, 9, []),  # The disk can never start after a server.
+        (DISK_UNIT, 0.5, 9, []),  # The disk can never start after a server.
     ],
 )
 def test_failure_during_a_parallel_start_points_to_the_order(
@@ -442,10 +455,10 @@ def test_failure_during_a_parallel_start_points_to_the_order(
         world.join_unit(unit)
     world.join_unit(OTHER)
     start = {
-        loader.INACTIVE_EXIT: format_timestamp(began_at),
-        loader.ACTIVE_ENTER: format_timestamp(ready_at),
+        INACTIVE_EXIT: format_timestamp(began_at),
+        ACTIVE_ENTER: format_timestamp(ready_at),
     }
-    world.systemd.properties = {unit: {loader.INACTIVE_ENTER: format_timestamp(5)}, OTHER: start}
+    world.systemd.properties = {unit: {INACTIVE_ENTER: format_timestamp(5)}, OTHER: start}
     states = {UNIT: "active", OTHER: "active"} | {unit: "failed"}
     assert list_codes(query_status(world, states)) == codes
 
@@ -457,8 +470,8 @@ def test_stop_that_is_queued_at_a_shutdown_is_not_a_running_job(world, target, j
         "backup.timer": {"Triggers": "backup.service"},
         "backup.service": {"Type": "oneshot", "Job": "7", "TriggeredBy": "backup.timer"},
     }
-    world.systemd.units = {loader.ACTIVE_TARGET: target}
-    assert loader.refresh_service_status(world.paths, (UNIT,)).running_jobs == jobs
+    world.systemd.units = {ACTIVE_TARGET: target}
+    assert refresh_service_status(world.paths, (UNIT,)).running_jobs == jobs
 
 
 @pytest.mark.parametrize(
@@ -471,15 +484,15 @@ def test_new_active_node_gets_no_clients_while_its_check_is_queued(
     """The check waits for a slow server beside a running one. A later restart has a time limit."""
     world.join_unit(OTHER)
     world.join_unit(CHECK_UNIT)
-    world.systemd.properties = {OTHER: {loader.STATE_CHANGE: "1"}, CHECK_UNIT: {"Job": "7"}}
+    world.systemd.properties = {OTHER: {STATE_CHANGE: "1"}, CHECK_UNIT: {"Job": "7"}}
     states = {UNIT: "active", OTHER: "activating", CHECK_UNIT: "inactive"}
-    status = query_status(world, states | {loader.ACTIVE_TARGET: target})
+    status = query_status(world, states | {ACTIVE_TARGET: target})
     assert status.state == state
     assert status.with_start_timeout(0).state == late_state
 
 
 def test_shared_disk_alone_does_not_bring_clients_to_a_starting_server(world):
-    world.join_unit(loader.DISK_UNIT)
-    world.systemd.properties = {UNIT: {loader.STATE_CHANGE: "1"}}
-    states = {loader.DISK_UNIT: "active", UNIT: "activating", loader.ACTIVE_TARGET: "inactive"}
+    world.join_unit(DISK_UNIT)
+    world.systemd.properties = {UNIT: {STATE_CHANGE: "1"}}
+    states = {DISK_UNIT: "active", UNIT: "activating", ACTIVE_TARGET: "inactive"}
     assert query_status(world, states).with_start_timeout(0).state == "changing"

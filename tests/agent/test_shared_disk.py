@@ -7,9 +7,10 @@ from agent.disk.findings import DiskFinding, PromotionFailure, format_disk_findi
 from agent.disk.service_pause import PAUSED_PREFIX
 from agent.disk.validation import SERVICE_HAS_RUN_PATH
 from agent.features import unit_mistakes
-from agent.service.systemd import Unit
+from agent.protocol.rank import Tier
+from agent.service.records import read_service_record
+from agent.service.systemd import DISK_UNIT, Unit
 from agent.util.paths import Paths
-from tests.agent.support import loader
 from tests.agent.support.fake_systemd import write_program
 from tests.agent.support.notifications import run_periods
 
@@ -54,7 +55,7 @@ def disk_calls(world):
 
 
 def test_passive_node_enables_the_disk_when_the_active_node_has_it(world, disk_calls):
-    world.set_peer_active("node2", enabled_units=(loader.DISK_UNIT,))
+    world.set_peer_active("node2", enabled_units=(DISK_UNIT,))
     world.take_offline("node3")
     world.run()
     assert disk_calls == ["link-unit"]
@@ -63,13 +64,13 @@ def test_passive_node_enables_the_disk_when_the_active_node_has_it(world, disk_c
 @pytest.mark.usefixtures("disk_calls")
 @pytest.mark.parametrize("failure", PromotionFailure)
 def test_only_certain_failure_keeps_passive_node_out_of_planned_moves(world, failure):
-    world.join_unit(loader.DISK_UNIT)
+    world.join_unit(DISK_UNIT)
     world.start_as_passive()
     world.set_peer_active("node2")
     finding = DiskFinding("disk_owner_differs", "Shop is 543", "Fix it", failure)
     (world.root / DISK_FINDINGS_PATH.relative_to("/")).write_text(format_disk_findings([finding]))
     world.run()
-    is_unfit = world.read_marker_for("node2").rank.tier == loader.Tier.UNFIT
+    is_unfit = world.read_marker_for("node2").rank.tier == Tier.UNFIT
     assert is_unfit == (failure == PromotionFailure.CERTAIN)
 
 
@@ -77,7 +78,7 @@ def test_only_certain_failure_keeps_passive_node_out_of_planned_moves(world, fai
 @pytest.mark.usefixtures("disk_calls")
 @pytest.mark.parametrize("was_taken", [True, False], ids=["after a long pause", "faulty disk"])
 def test_node_recovers_from_failed_disk_only_if_a_peer_took_it(world, was_taken):
-    world.join_unit(loader.DISK_UNIT, "failed")
+    world.join_unit(DISK_UNIT, "failed")
     world.join_unit("shop.service", "failed")
     if was_taken:
         (world.root / DISK_TAKEN_FLAG_PATH.relative_to("/")).touch()
@@ -90,7 +91,7 @@ def test_node_recovers_from_failed_disk_only_if_a_peer_took_it(world, was_taken)
 @pytest.mark.slow
 def test_idle_node_starts_no_transient_unit(world, disk_calls):
     """systemd often logs "Failed to open /run/systemd/transient/..." when it removes one."""
-    world.join_unit(loader.DISK_UNIT)
+    world.join_unit(DISK_UNIT)
     run_periods(world, 2)
     world.systemd.transient_units.clear()
     disk_calls.clear()
@@ -104,7 +105,7 @@ def test_idle_node_starts_no_transient_unit(world, disk_calls):
 def test_shared_disk_warnings_are_shown_to_operator(world, disk_calls):
     world.run()
     assert disk_calls == []
-    world.join_unit(loader.DISK_UNIT)
+    world.join_unit(DISK_UNIT)
     findings_path = world.root / DISK_FINDINGS_PATH.relative_to("/")
     finding = DiskFinding("disk_owner_differs", "Shop is 543", "Fix it", PromotionFailure.LIKELY)
     findings_path.write_text(format_disk_findings([finding]))
@@ -149,7 +150,7 @@ def test_node_says_that_disk_program_has_stopped_the_service(world):
     world.systemd.stop_requested_at["shop.service"] = 2
     world.run()
     assert "disk_copy_unfinished" in [each["code"] for each in world.read_status()["warnings"]]
-    assert loader.read_service_record(world.paths).manually_stopped_units == ("shop.service",)
+    assert read_service_record(world.paths).manually_stopped_units == ("shop.service",)
 
 
 @pytest.mark.parametrize("own_stops", [(), ("mail.service",)], ids=["none", "another unit"])
@@ -162,5 +163,5 @@ def test_only_the_operators_own_stops_outlast_a_crash_during_a_move(world, own_s
     pause_file.write_text("shop.service")
     world.paths.manually_stopped_units.write_text(" ".join(["0", "shop.service", *own_stops]))
     world.run()
-    assert loader.read_service_record(world.paths).manually_stopped_units == own_stops
+    assert read_service_record(world.paths).manually_stopped_units == own_stops
     assert not pause_file.exists(), "disk.py would undo a stop right after the next promotion"

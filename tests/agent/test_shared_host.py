@@ -8,7 +8,8 @@ from functools import partial
 
 import pytest
 
-from tests.agent.support import loader
+from agent.protocol.rank import Tier
+from agent.util.paths import Paths
 from tests.agent.support.world import KEY
 
 
@@ -121,7 +122,7 @@ def test_dedicated_apache_leaves_default_document_root_untouched(world):
     for name in theirs:
         (default_root / name).write_text("an application's")
     (world.root / "etc/apache2-bootstrap").mkdir()
-    world.paths = loader.Paths(str(world.root))
+    world.paths = Paths(str(world.root))
     world.paths.document_root.mkdir()
     world.run()
     assert world.is_active
@@ -151,7 +152,7 @@ def test_node_stays_passive_until_application_is_installed(world):
     assert world.read_codes() == ["leaves_role", "not_set_up", "setup_failed"]
     assert result.journal == world.format_role_line()
     published = world.read_marker_for("node2")
-    assert published.rank.tier == loader.Tier.UNFIT
+    assert published.rank.tier == Tier.UNFIT
     assert published.is_candidate is False
     (etc / "setup.done").touch()
     world.run()

@@ -4,8 +4,11 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from tests.agent.support import loader
+from agent.service.query import refresh_service_status
+from agent.service.systemd import Unit
+from agent.util.unit_properties import parse_show_output
 from tests.agent.support.node_warnings import list_codes
+from tests.agent.support.patch_agent import patch_agent
 
 FRAGMENTS = ["\n", "\n\n", "\r\n", "=", " ; ", " }", "{ path=", "Id=other.service", "\u2028"]
 FRAGMENTS += ["\nActiveState=failed\n", "ExecStart=", " ; pid=0"]
@@ -38,21 +41,21 @@ def test_exec_start_arguments_cannot_corrupt_other_parsed_unit_properties(comman
         if commands:
             properties["ExecStart"] = "\n".join(commands)
         expected.append(properties)
-    assert loader.parse_show_output("\n".join(blocks)) == expected
+    assert parse_show_output("\n".join(blocks)) == expected
 
 
 @pytest.mark.slow
 @repeatable
 @given(ARGUMENTS)
 def test_garbage_at_end_of_systemctl_output_does_not_hide_earlier_units(garbage):
-    parsed = loader.parse_show_output(f"Id=web.service\n\n{garbage}")
+    parsed = parse_show_output(f"Id=web.service\n\n{garbage}")
     assert parsed[0] == {"Id": "web.service"}
 
 
 @pytest.mark.parametrize("output", ["", "nonsense\n\n=\n", "Id=active.target\nWants='\n"])
 def test_unparsable_systemctl_output_gives_unknown_state_and_warning(world, monkeypatch, output):
-    monkeypatch.setattr(loader, "run_systemd_command", lambda *_: output)
-    status = loader.refresh_service_status(world.paths, ("web.service",))
+    patch_agent(monkeypatch, run_systemd_command=lambda *_: output)
+    status = refresh_service_status(world.paths, ("web.service",))
     assert status.state == "unknown"
     assert list_codes(status) == ["systemd_unparsable"]
 
@@ -69,4 +72,4 @@ def test_unparsable_systemctl_output_gives_unknown_state_and_warning(world, monk
 )
 def test_unit_that_only_runs_sleep_is_recognized_as_wrapper(commands, is_wrapper):
     value = "\n".join(format_command(arguments, path) for path, arguments in commands)
-    assert loader.Unit({"ExecStart": value}).is_wrapper == is_wrapper
+    assert Unit({"ExecStart": value}).is_wrapper == is_wrapper

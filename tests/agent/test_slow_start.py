@@ -5,8 +5,20 @@ from threading import Event
 
 import pytest
 
-from tests.agent.support import loader
+from agent.config.identity import Identity
+from agent.config.timing import compute_backoff_seconds
+from agent.runtime.effective_settings import load_effective_settings
+from agent.runtime.executor import create_executor
+from agent.runtime.keeper import is_lease_revoked
+from agent.runtime.systemd_waits import START_TIMEOUT_REASON
+from agent.service.query import refresh_service_status
+from agent.service.start import ServiceStarter, StartRequest, send_start
+from agent.service.systemd import STOP_UNIT, sentinel_name
+from agent.util import clocks, systemctl, systemd_queue
+from agent.util.clocks import read_boot_clock
+from agent.util.systemctl import SystemdTimeoutError
 from tests.agent.support.node_warnings import read_warnings
+from tests.agent.support.patch_agent import agent_clock, patch_agent
 from tests.agent.support.world import kill_at_step
 from tests.agent.test_service import read_demotion_codes
 
@@ -41,8 +53,8 @@ def standby(open_node):
 
 
 def open_executor(world):
-    settings = loader.load_effective_settings(world.paths, None)
-    return loader.create_executor(loader.Identity("node1", ""), settings, None, world.paths)[0]
+    settings = load_effective_settings(world.paths, None)
+    return create_executor(Identity("node1", ""), settings, None, world.paths)[0]
 
 
 def delay_calls(world, text, seconds):
@@ -60,18 +72,18 @@ def test_start_that_takes_longer_than_the_lease_does_not_cost_it(world):
     assert world.is_active
     assert len(world.systemd.keepers) == 1
     started = " ".join(list_starts(world)).split()
-    assert [started.count(loader.sentinel_name(unit)) for unit in UNITS] == [1] * len(UNITS)
+    assert [started.count(sentinel_name(unit)) for unit in UNITS] == [1] * len(UNITS)
     assert world.read_state()["failures"] == 0
 
 
 def test_node_whose_systemd_hangs_in_the_start_gives_up_and_blames_systemd(world):
     delay_calls(world, "active.target wanted@", 60)
     demoted_after = []
-    began_at = loader.read_boot_clock()
+    began_at = read_boot_clock()
 
     def record_demotion():
-        if loader.is_lease_revoked(world.paths) and world.systemd.keepers:
-            demoted_after.append(loader.read_boot_clock() - began_at)
+        if is_lease_revoked(world.paths) and world.systemd.keepers:
+            demoted_after.append(read_boot_clock() - began_at)
 
     world.before_each_response("node2", record_demotion)
     world.run()
@@ -82,12 +94,12 @@ def test_node_whose_systemd_hangs_in_the_start_gives_up_and_blames_systemd(world
 
 def test_timeout_of_an_earlier_term_does_not_end_the_next_one(world):
     executor = open_executor(world)
-    starter = loader.ServiceStarter()
-    starter.submit(world.paths, loader.StartRequest(7, 0, (), (), (), has_timed_out=True))
-    loader.SYSTEMD_QUEUE.advance(60)
+    starter = ServiceStarter()
+    starter.submit(world.paths, StartRequest(7, 0, (), (), (), has_timed_out=True))
+    systemd_queue.SYSTEMD_QUEUE.advance(60)
     executor.service.starter = starter
     executor.term = 7
-    assert executor.observe().systemd_fault == loader.START_TIMEOUT_REASON
+    assert executor.observe().systemd_fault == START_TIMEOUT_REASON
     executor.term = 8
     assert executor.observe().systemd_fault is None
 
@@ -99,19 +111,19 @@ class TimedSystemd:
         self.world = world
         self.seconds_per_unit = 0
         self.timeouts = []
-        monkeypatch.setattr(loader, "run_systemd_command", self.execute)
+        patch_agent(monkeypatch, run_systemd_command=self.execute)
         world.paths.start_allowed_flag.touch()
 
     def execute(self, *argv, timeout_seconds):
         self.timeouts.append(timeout_seconds)
         if self.seconds_per_unit * len(argv[3:]) > timeout_seconds:
-            raise loader.SystemdTimeoutError
+            raise SystemdTimeoutError
         return ""
 
     def try_start(self):
         self.timeouts.clear()
-        request = loader.StartRequest(7, loader.read_raw_clock() + 1000, (), tuple(UNITS), ())
-        loader.send_start(self.world.paths, request)
+        request = StartRequest(7, clocks.read_raw_clock() + 1000, (), tuple(UNITS), ())
+        send_start(self.world.paths, request)
         return request.is_accepted
 
 
@@ -129,8 +141,8 @@ def test_hang_after_earlier_timeouts_is_noticed_within_4_s(world, monkeypatch, s
     systemd = TimedSystemd(world, monkeypatch)
     systemd.seconds_per_unit = seconds_per_unit
     if not any(systemd.try_start() for _ in range(3)):
-        later = loader.read_raw_clock() + loader.compute_backoff_seconds(2)
-        monkeypatch.setattr(loader, "read_raw_clock", lambda: later)
+        later = clocks.read_raw_clock() + compute_backoff_seconds(2)
+        patch_agent(monkeypatch, read_raw_clock=lambda: later)
     systemd.seconds_per_unit = float("inf")
     assert not systemd.try_start()
     assert systemd.timeouts == [4]
@@ -138,30 +150,30 @@ def test_hang_after_earlier_timeouts_is_noticed_within_4_s(world, monkeypatch, s
 
 @pytest.mark.parametrize("cause", ["the lease has ended", "the guard has closed"])
 def test_no_further_unit_is_started_once_the_term_is_over(world, monkeypatch, cause):
-    request = loader.StartRequest(7, loader.read_raw_clock() + 1000, (), tuple(UNITS), ())
+    request = StartRequest(7, clocks.read_raw_clock() + 1000, (), tuple(UNITS), ())
     commands = []
 
     def end_term(*argv, **_):
         commands.append(argv)
         if cause == "the lease has ended":
-            request.fence_at = loader.read_raw_clock()
+            request.fence_at = clocks.read_raw_clock()
         else:
             world.paths.start_allowed_flag.unlink(missing_ok=True)
 
-    monkeypatch.setattr(loader, "run_systemd_command", end_term)
+    patch_agent(monkeypatch, run_systemd_command=end_term)
     world.paths.start_allowed_flag.touch()
-    loader.send_start(world.paths, request)
+    send_start(world.paths, request)
     assert len(commands) == 1
     assert not request.is_accepted
 
 
 def test_renewal_sends_no_second_start_before_the_outcome_of_the_first_is_known(world, monkeypatch):
     """A second start would run a oneshot unit again that has finished meanwhile."""
-    monkeypatch.setattr(loader, "run_systemd_command", world.systemd.execute)
+    patch_agent(monkeypatch, run_systemd_command=world.systemd.execute)
     service = open_executor(world).service
     for _ in range(2):
-        service.start_service(7, loader.read_raw_clock() + 1000)
-        loader.SYSTEMD_QUEUE.advance(60)
+        service.start_service(7, clocks.read_raw_clock() + 1000)
+        systemd_queue.SYSTEMD_QUEUE.advance(60)
     assert sum("active.target" in call for call in list_starts(world)) == 1
 
 
@@ -173,7 +185,7 @@ def test_start_is_completed_after_the_agent_was_killed_in_the_middle(world, file
 
 
 def test_start_is_sent_after_the_agent_was_killed_with_the_guard_open(world):
-    run = world.start_blocked_run(loader.run_systemd_command, "reset-failed")
+    run = world.start_blocked_run(systemctl.run_systemd_command, "reset-failed")
     world.process.kill()
     run.wait()
     assert world.paths.start_allowed_flag.exists()
@@ -191,14 +203,14 @@ def assert_next_run_serves(world):
 def test_unit_that_an_installation_has_just_dropped_is_neither_started_nor_missed(
     world, monkeypatch
 ):
-    monkeypatch.setattr(loader, "run_systemd_command", world.systemd.execute)
+    patch_agent(monkeypatch, run_systemd_command=world.systemd.execute)
     executor = open_executor(world)
     (world.paths.agent_unit.parent / "active.target.wants" / UNITS[0]).unlink()
     del world.systemd.units[UNITS[0]]
-    executor.service.status = loader.refresh_service_status(world.paths, tuple(UNITS))
-    executor.service.start_service(7, loader.read_raw_clock() + 1000)
-    loader.SYSTEMD_QUEUE.advance(60)
-    status = loader.refresh_service_status(world.paths, tuple(UNITS))
+    executor.service.status = refresh_service_status(world.paths, tuple(UNITS))
+    executor.service.start_service(7, clocks.read_raw_clock() + 1000)
+    systemd_queue.SYSTEMD_QUEUE.advance(60)
+    status = refresh_service_status(world.paths, tuple(UNITS))
     assert (status.state, status.unavailable_units) == ("running", ())
     assert not [call for call, _ in world.systemd.calls if UNITS[0] in call]
 
@@ -224,18 +236,18 @@ def test_demotion_cancels_a_start_and_no_query_overtakes_it(world, monkeypatch):
     def execute(*argv, **options):
         if "reset-failed" in argv:
             systemd_answers.wait(60)
-        if loader.STOP_UNIT in argv and "start" in argv:
+        if STOP_UNIT in argv and "start" in argv:
             return ""  # stop.sh has not closed the start guard yet.
         return world.systemd.execute(*argv, **options)
 
-    monkeypatch.setattr(loader, "run_systemd_command", execute)
+    patch_agent(monkeypatch, run_systemd_command=execute)
     executor = open_executor(world)
-    executor.service.start_service(7, loader.read_raw_clock() + 1000)
+    executor.service.start_service(7, clocks.read_raw_clock() + 1000)
     executor.demote(None)
     executor.poll_peers(frozenset())
     queries = list(world.systemd.queries)
     systemd_answers.set()
-    loader.SYSTEMD_QUEUE.advance(60)
+    systemd_queue.SYSTEMD_QUEUE.advance(60)
     assert queries == []
     assert list_starts(world) == []
 
@@ -282,7 +294,7 @@ def begin_installation(world):
 
 
 def begin_os_update(world):
-    (world.paths.config_dir / "patched").write_text(f"{int(loader.time.time())} installs\n")
+    (world.paths.config_dir / "patched").write_text(f"{int(agent_clock().time())} installs\n")
 
 
 @pytest.mark.parametrize("begin", [begin_installation, begin_os_update])

@@ -12,7 +12,15 @@ from threading import Event
 import pytest
 
 from agent.disk.disk import DISK_TAKEN_FLAG_PATH
-from tests.agent.support import loader
+from agent.protocol.rank import Rank, Tier
+from agent.service.systemd import DISK_UNIT
+from agent.update.install import INSTALLER_UNIT
+from agent.update.trial import save_rollback_snapshot
+from agent.util.clocks import read_boot_clock
+from agent.util.files import hash_file
+from agent.util.systemctl import notify_watchdog
+from agent.util.systemd_queue import SystemdQueue
+from tests.agent.support.patch_agent import agent_clock, patch_agent
 from tests.agent.test_application_update import NEW, OLD, STEP, adopt_application
 from tests.agent.test_patch import set_boot_id
 
@@ -25,7 +33,7 @@ SLOW_SECONDS = 6
 def world(open_node):
     """Return passive node3 with a service, while node1 is active."""
     node = open_node(me="node3", period=PERIOD, cycle_seconds=CYCLE)
-    build = loader.hash_file(node.paths.agent_file)[:12]
+    build = hash_file(node.paths.agent_file)[:12]
     node.peer_builds = dict.fromkeys(node.peers, (build, True))
     node.polls_slowly = True
     node.join_unit("shop.service")
@@ -44,7 +52,7 @@ def order_application(world):
 
 
 def order_patch_step(world, step):
-    now = int(loader.time.time())
+    now = int(agent_clock().time())
     world.adopt_release(world.make_release(patch=now))
     world.install_all_files()
     set_boot_id(world, "one")
@@ -59,22 +67,22 @@ def order_agent_files(world):
 
 def add_disk(world):
     world.install_all_files()
-    world.join_unit(loader.DISK_UNIT)
+    world.join_unit(DISK_UNIT)
 
 
 def add_disk_to_peer(world):
     world.install_all_files()
-    world.set_peer_active("node1", enabled_units=(loader.DISK_UNIT,))
+    world.set_peer_active("node1", enabled_units=(DISK_UNIT,))
 
 
 def lose_disk(world):
     world.install_all_files()
-    world.join_unit(loader.DISK_UNIT, "failed")
+    world.join_unit(DISK_UNIT, "failed")
     (world.root / DISK_TAKEN_FLAG_PATH.relative_to("/")).touch()
 
 
 def begin_trial_without_peers(world):
-    loader.save_rollback_snapshot(world.paths, [world.paths.agent_file], "undo.timer", "build\n")
+    save_rollback_snapshot(world.paths, [world.paths.agent_file], "undo.timer", "build\n")
     world.paths.rollback_ready_flag.touch()
     world.take_offline(*world.peers)
 
@@ -85,7 +93,7 @@ HARMFUL_COMMANDS = {
     "start of setup": (order_application, "--no-block setup.service"),
     "OS updates": (lambda world: order_patch_step(world, "installs"), "patch.service"),
     "reboot": (lambda world: order_patch_step(world, "restarts one"), "reboot"),
-    "agent's files": (order_agent_files, loader.INSTALLER_UNIT),
+    "agent's files": (order_agent_files, INSTALLER_UNIT),
     "new disk": (add_disk_to_peer, "disk-task@link-unit"),
     "lost disk": (lose_disk, "reset-failed"),
 }
@@ -104,7 +112,7 @@ ALL_COMMANDS = {
 
 def wait_for_slow_commands():
     """Let the agent in this process wait for the answer, so that a command spans several cycles."""
-    loader.SYSTEMD_COMMAND_TIMEOUT_SECONDS = SLOW_SECONDS + 1
+    patch_agent(None, SYSTEMD_COMMAND_TIMEOUT_SECONDS=SLOW_SECONDS + 1)
 
 
 def run_with_slow_command(world, text, on_command=lambda: None):
@@ -118,13 +126,13 @@ def run_with_slow_command(world, text, on_command=lambda: None):
     def delay_call(call):
         if text not in call or sent_at:
             return 0
-        sent_at.append(loader.read_boot_clock())
+        sent_at.append(read_boot_clock())
         on_command()
         world.before_each_response("node2", record_poll)
         return SLOW_SECONDS
 
     def record_poll():
-        seconds = loader.read_boot_clock() - sent_at[0]
+        seconds = read_boot_clock() - sent_at[0]
         polls.append((seconds, bool(world.read_state()["role"])))
         if seconds > SLOW_SECONDS:
             world.paths.lock_wanted_flag.touch()  # The agent exits at the end of this period.
@@ -154,7 +162,7 @@ def test_promotion_waits_only_for_command_that_would_harm_active_node(world, nam
 
 
 def test_reboot_blocks_promotion_while_it_waits_between_harmless_commands():
-    queue = loader.SystemdQueue()
+    queue = SystemdQueue()
     systemd_answers = Event()
     queue.submit("check of disk", lambda: systemd_answers.wait(SLOW_SECONDS))
     assert not queue.blocks_promotion
@@ -169,7 +177,7 @@ def test_reboot_blocks_promotion_while_it_waits_between_harmless_commands():
 @pytest.mark.slow
 def test_node_stays_passive_until_late_installer_has_had_its_turn(world):
     order_agent_files(world)
-    run_with_slow_command(world, loader.INSTALLER_UNIT, on_command=world.make_peers_unfit)
+    run_with_slow_command(world, INSTALLER_UNIT, on_command=world.make_peers_unfit)
     assert world.systemd.keepers == []
     assert len(world.systemd.installs) == 1
     assert world.read_codes("unfit") == ["systemd_busy"]
@@ -179,8 +187,8 @@ def test_node_stays_passive_until_late_installer_has_had_its_turn(world):
 def test_agent_makes_way_for_installer_at_once_after_undecided_cycle(world):
     """A cycle that waits for a handover uses up its period, and leaves no time for systemd."""
     order_agent_files(world)
-    world.set_peer_voting("node2", rank=loader.Rank(loader.Tier.PREFERRED, 0, 1))
-    world.systemd.delay_call = lambda call: 0.03 if loader.INSTALLER_UNIT in call else 0
+    world.set_peer_voting("node2", rank=Rank(Tier.PREFERRED, 0, 1))
+    world.systemd.delay_call = lambda call: 0.03 if INSTALLER_UNIT in call else 0
     world.advance_to_phase(0.02)
     assert world.run(WATCHDOG_USEC="1").seconds < PERIOD
     assert len(world.systemd.installs) == 1
@@ -221,7 +229,7 @@ def test_watchdog_notification_does_not_wait_for_full_socket(tmp_path, monkeypat
         systemd.bind(address)
         sent = int(Path("/proc/sys/net/unix/max_dgram_qlen").read_text()) + 5
         for _ in range(sent):
-            loader.notify_watchdog()
+            notify_watchdog()
         received = []
         with suppress(BlockingIOError):
             while True:

@@ -6,7 +6,11 @@ import time
 
 import pytest
 
-from tests.agent.support import loader
+from agent.protocol.state_store import load_promise_duration, load_state
+from agent.util import clocks
+from agent.util.clocks import read_boot_clock
+from agent.util.files import write_atomic
+from tests.agent.support.patch_agent import agent_clock
 from tests.agent.support.world import SOURCE
 
 
@@ -17,9 +21,9 @@ def test_rebooted_node_does_not_vote_until_its_earlier_vote_has_expired(world):
     assert world.paths.promise_duration.read_text() == "27"
     shutil.rmtree(world.paths.runtime_dir)
     world.write_settings()
-    start = loader.read_raw_clock()
+    start = clocks.read_raw_clock()
     world.run("bootup")
-    end = loader.read_raw_clock()
+    end = clocks.read_raw_clock()
     world.run()
     state = world.read_state()
     assert start <= state["hold_until_seconds"] - 27 <= end
@@ -31,7 +35,7 @@ def test_rebooted_node_does_not_vote_until_its_earlier_vote_has_expired(world):
 @pytest.mark.parametrize("content", ["", "nan", "a word", "1e99", "-3"])
 def test_longest_vote_duration_is_assumed_if_saved_value_is_corrupt(world, content):
     world.paths.promise_duration.write_text(content)
-    assert loader.load_promise_duration(world.paths) > 70
+    assert load_promise_duration(world.paths) > 70
 
 
 @pytest.mark.slow
@@ -42,7 +46,7 @@ def test_election_term_survives_reboot(world):
     assert world.is_active
     assert world.read_status()["term"] == term
     assert candidate == ["node1", world.read_state()["epoch"]]
-    assert abs(loader.time.time() - term) < 60
+    assert abs(agent_clock().time() - term) < 60
     assert world.paths.highest_voted_term.stat().st_mtime_ns < probe.st_mtime_ns
     shutil.rmtree(world.paths.runtime_dir)
     world.paths.runtime_dir.mkdir()
@@ -64,7 +68,7 @@ def test_state_from_previous_boot_is_discarded(world):
     assert world.is_active
     assert world.read_state()["epoch"] == epoch
     world.paths.boot_id.write_text("another boot\n")
-    start = loader.read_boot_clock()
+    start = read_boot_clock()
     result = world.run()
     assert f"INFO - Removing {world.paths.probe}" in result.log
     state = world.read_state()
@@ -87,10 +91,10 @@ INVALID_STATES = {
 def test_node_delays_voting_if_its_state_file_is_invalid(world, change):
     world.start_as_active()
     world.paths.state.write_text(change(world.paths.state.read_text()))
-    state = loader.load_state(world.paths, world.timing)
+    state = load_state(world.paths, world.timing)
     assert state.vote is None
     assert state.role == ""
-    assert state.holdoff_ends_at == loader.read_raw_clock() + world.timing.promise_seconds
+    assert state.holdoff_ends_at == clocks.read_raw_clock() + world.timing.promise_seconds
 
 
 @pytest.mark.parametrize(("ahead_seconds", "ends"), [(30, True), (0.9, False), (-300, False)])
@@ -109,7 +113,7 @@ def test_large_forward_clock_step_restarts_election(world, ahead_seconds, ends):
 def stop_before_commit(world):
     """Start a run, and block it after it has staged its probe."""
     world.start_as_passive()
-    run = world.start_blocked_run(loader.write_atomic, world.paths.lease_until)
+    run = world.start_blocked_run(write_atomic, world.paths.lease_until)
     assert world.paths.staged_probe.exists()
     assert not world.is_active
     return run
@@ -137,5 +141,5 @@ def test_agent_resuming_from_hang_cannot_enable_health_probe_after_fencing(world
     result = world.resume_run(frozen)
     assert result.code == 0
     assert not world.is_active
-    limit = time.strftime("%Y%m%d%H%M%S", time.gmtime(loader.time.time()))
+    limit = time.strftime("%Y%m%d%H%M%S", time.gmtime(agent_clock().time()))
     assert world.paths.lease_until.read_text() <= limit, "Apache serves it before that second alone"

@@ -4,14 +4,20 @@ import os
 
 import pytest
 
-from tests.agent.support import loader
+from agent.config.identity import Identity
+from agent.protocol.state import RolePhase
+from agent.rules.effects import Demote
+from agent.runtime import executor as agent_executor
+from agent.runtime.effective_settings import load_effective_settings
+from agent.util.files import read_optional_text
+from tests.agent.support.patch_agent import agent_clock
 
 
 def create_executor(world, conf_line=""):
     world.join_unit("writer.service")
     world.paths.loader_conf.write_text(f"{world.paths.loader_conf.read_text()}\n{conf_line}\n")
-    settings = loader.load_effective_settings(world.paths, None)
-    return loader.create_executor(loader.Identity("node1", ""), settings, None, world.paths)[0]
+    settings = load_effective_settings(world.paths, None)
+    return agent_executor.create_executor(Identity("node1", ""), settings, None, world.paths)[0]
 
 
 @pytest.mark.parametrize(
@@ -22,7 +28,7 @@ def test_shutdown_waits_for_disk_flush(world, conf_line, flush_seconds):
     world.paths.disk_flush_flag.touch()
     world.paths.leaving_flag.touch()
     for age_seconds in (flush_seconds - 3, flush_seconds + 1):
-        began_at = loader.time.time() - age_seconds
+        began_at = agent_clock().time() - age_seconds
         os.utime(world.paths.leaving_flag, (began_at, began_at))
         assert executor.node.build_context().is_leaving == (age_seconds > flush_seconds)
 
@@ -31,10 +37,10 @@ def test_shutdown_waits_for_disk_flush(world, conf_line, flush_seconds):
 def test_only_planned_demotion_extends_the_stop_of_its_own_term(world, seconds, text):
     executor = create_executor(world)
     executor.term = 7
-    executor.execute(loader.Demote(None, seconds))
-    executor.role = loader.RolePhase.STOPPING
+    executor.execute(Demote(None, seconds))
+    executor.role = RolePhase.STOPPING
     assert executor.observe().planned_stop_seconds == seconds
-    assert loader.read_optional_text(world.paths.runtime_dir / "planned") == text
+    assert read_optional_text(world.paths.runtime_dir / "planned") == text
     executor.term = 8
     assert executor.observe().planned_stop_seconds is None
 

@@ -8,9 +8,25 @@ from types import SimpleNamespace
 import pytest
 from hypothesis import given
 
-from tests.agent.support import loader
+from agent.config.identity import Identity
+from agent.features.required_files import find_missing_files
+from agent.features.service_ports import (
+    ServicePortsFeature,
+    find_loopback_ports,
+    find_port_conflicts,
+    select_service_ports,
+)
+from agent.protocol.local_status import ApplicationStatus, LocalService
+from agent.protocol.rank import Tier
+from agent.protocol.state import RolePhase
+from agent.rules.rollout_canary import is_declining_takeover
+from agent.service.listeners import FIRST_EPHEMERAL_PORT, parse_listeners
+from agent.util.background import BackgroundTasks
+from agent.util.files import hash_file
+from agent.util.reason import parse_reason
 from tests.agent.support.node_warnings import read_warnings
 from tests.agent.support.notifications import run_periods
+from tests.agent.support.patch_agent import patch_agent
 from tests.agent.support.world import LOAD_BALANCER
 from tests.agent.test_application_update import NEW, OLD, STEP, adopt_application
 from tests.support.http_server import Page
@@ -38,21 +54,21 @@ TCP_TABLE = """\
 
 
 def test_service_ports_leave_out_other_programs_shared_and_ephemeral_ports():
-    listeners = loader.parse_listeners(SS_OUTPUT, service_pids={"7", "9"})
-    assert loader.select_service_ports(listeners) == ("443/tcp", "5432/tcp")
+    listeners = parse_listeners(SS_OUTPUT, service_pids={"7", "9"})
+    assert select_service_ports(listeners) == ("443/tcp", "5432/tcp")
 
 
 def test_only_wildcard_tcp_listener_is_certain_to_block_takeover():
-    listeners = loader.parse_listeners(SS_OUTPUT, service_pids=set())
-    conflicts = [*loader.find_port_conflicts(listeners, ("443/tcp", "53/udp", "5432/tcp", "1/tcp"))]
+    listeners = parse_listeners(SS_OUTPUT, service_pids=set())
+    conflicts = [*find_port_conflicts(listeners, ("443/tcp", "53/udp", "5432/tcp", "1/tcp"))]
     assert [conflict.blocks_takeover for conflict in conflicts] == [True, False, False]
 
 
 @seeded(100)
 @given(mutate(SS_OUTPUT.encode()))
 def test_odd_output_of_ss_gives_only_valid_ports(output):
-    for listener in loader.parse_listeners(output.decode(errors="replace"), {"7"}):
-        assert int(listener.port.partition("/")[0]) < loader.FIRST_EPHEMERAL_PORT
+    for listener in parse_listeners(output.decode(errors="replace"), {"7"}):
+        assert int(listener.port.partition("/")[0]) < FIRST_EPHEMERAL_PORT
 
 
 def set_listeners(world, monkeypatch, output, inode):
@@ -81,11 +97,11 @@ def test_passive_node_declines_planned_moves_while_service_port_is_taken(node2, 
     assert read_warnings(node2)["port_in_use"]["blocks_takeover"]
     unfit = {"code": "promotion_would_fail", "warning": "port_in_use"}
     assert node2.read_status()["codes"]["unfit"] == unfit
-    assert node2.read_marker_for("node1").rank.tier == loader.Tier.UNFIT
+    assert node2.read_marker_for("node1").rank.tier == Tier.UNFIT
     set_listeners(node2, monkeypatch, SS_OUTPUT.replace(":443", ":444"), inode=2)
     run_periods(node2, 2)
     assert read_warnings(node2) == {}
-    assert node2.read_marker_for("node1").rank.tier == loader.Tier.NORMAL
+    assert node2.read_marker_for("node1").rank.tier == Tier.NORMAL
 
 
 @pytest.mark.slow
@@ -95,7 +111,7 @@ def test_ports_of_another_version_do_not_block_its_successor(open_node, monkeypa
     node.join_unit(UNIT)
     (node.paths.config_dir / "setup.done").touch()
     node.paths.setup_checksums.write_text(f"{OLD}\n")
-    build = loader.hash_file(node.paths.agent_file)[:12]
+    build = hash_file(node.paths.agent_file)[:12]
     node.peer_builds = dict.fromkeys(node.peers, (build, True))
     peer = {"proven_version": "1 0a0a0a0a", "installed_version": "", "service_ports": ("443/tcp",)}
     node.set_peer_active("node1", rollout_step=STEP, **peer)
@@ -106,7 +122,7 @@ def test_ports_of_another_version_do_not_block_its_successor(open_node, monkeypa
     run_periods(node, 3)
     marker = node.read_marker_for("node1")
     assert marker.installed_version == STEP.version
-    assert not loader.is_declining_takeover(marker)
+    assert not is_declining_takeover(marker)
     node.set_peer_active("node1", rollout_step=STEP, **peer | {"installed_version": STEP.version})
     run_periods(node, 3)
     assert "port_in_use" in read_warnings(node)
@@ -123,13 +139,13 @@ def test_ports_of_another_version_do_not_block_its_successor(open_node, monkeypa
 )
 def test_forwarded_port_needs_a_listener_beyond_loopback(addresses, is_reported):
     lines = [f'tcp LISTEN 0 80 {host}:3306 *:* users:(("a",pid=7,fd=5))' for host in addresses]
-    listeners = loader.parse_listeners(SS_OUTPUT + "\n".join(lines), service_pids={"7"})
-    warnings = [*loader.find_loopback_ports(listeners, ("443/tcp", "3306/tcp", "53/udp"))]
+    listeners = parse_listeners(SS_OUTPUT + "\n".join(lines), service_pids={"7"})
+    warnings = [*find_loopback_ports(listeners, ("443/tcp", "3306/tcp", "53/udp"))]
     assert ["3306" in warning.message for warning in warnings] == ([True] if is_reported else [])
 
 
 def move_cgroup_root(root):
-    loader.CGROUP_ROOT = root / "sys/fs/cgroup"
+    patch_agent(None, CGROUP_ROOT=root / "sys/fs/cgroup")
 
 
 @pytest.mark.slow
@@ -153,17 +169,15 @@ def test_active_node_warns_of_forwarded_port_on_loopback(world, monkeypatch):
 
 
 def test_ports_are_scanned_again_in_the_pass_in_which_the_service_starts(world, monkeypatch):
-    identity = loader.Identity("node1", "")
+    identity = Identity("node1", "")
     node = SimpleNamespace(paths=world.paths, settings=None, identity=identity, role="")
-    context = SimpleNamespace(
-        application=loader.ApplicationStatus(), service=loader.LocalService(units=(UNIT,))
-    )
+    context = SimpleNamespace(application=ApplicationStatus(), service=LocalService(units=(UNIT,)))
     result = SimpleNamespace(context=context, view=SimpleNamespace(markers={}))
-    feature = loader.ServicePortsFeature(node, loader.BackgroundTasks(), 0)
+    feature = ServicePortsFeature(node, BackgroundTasks(), 0)
     scan_counts = []
     for inode, role in enumerate(("PASSIVE", "SERVING", "SERVING")):
         calls = set_listeners(world, monkeypatch, SS_OUTPUT, inode)
-        node.role = loader.RolePhase[role]
+        node.role = RolePhase[role]
         feature.after_cycle(result)
         feature.checker.result(timeout_seconds=60)
         scan_counts.append(len(calls))
@@ -176,12 +190,12 @@ def test_missing_file_blocks_takeover_only_if_service_cannot_start(world, unit, 
     world.join_unit(UNIT)
     world.paths.managed_units.write_text(f"backup.service {UNIT}\n")
     world.paths.agent_unit.with_name(unit).write_text("EnvironmentFile=/etc/shop.env\n")
-    (warning,) = loader.find_missing_files(world.paths)
+    (warning,) = find_missing_files(world.paths)
     assert warning.blocks_takeover == is_certain
 
 
 def test_active_node_reports_that_no_peer_could_take_over(world):
-    world.set_peer_voting("node2", unfit=True, node_outage=loader.parse_reason("port 443 is taken"))
+    world.set_peer_voting("node2", unfit=True, node_outage=parse_reason("port 443 is taken"))
     run_periods(world)
     assert world.read_status()["no_failover"] == ""
     world.set_peer_voting("node3", unfit=True)

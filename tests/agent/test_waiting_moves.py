@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.agent.support import loader
+from agent.features.notification_state import ALERT_DELAY_SECONDS
 from tests.agent.support.node_warnings import read_warnings
 from tests.agent.support.notifications import configure_webhook, list_messages, run_periods
 
@@ -22,7 +22,7 @@ def test_failback_waits_and_the_webhook_hears_why(open_node):
     # The webhook hears only of a warning that has lasted. A jump of the clock would end the lease.
     news_file = node.paths.runtime_dir / "news.json"
     news = json.loads(news_file.read_text())
-    news["since"] = {topic: at - loader.ALERT_DELAY_SECONDS for topic, at in news["since"].items()}
+    news["since"] = {topic: at - ALERT_DELAY_SECONDS for topic, at in news["since"].items()}
     news_file.write_text(json.dumps(news))
     run_periods(node, 2)
     assert node.is_active

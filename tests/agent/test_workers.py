@@ -4,7 +4,11 @@ import time
 
 import pytest
 
-from tests.agent.support import loader
+from agent.application.state import ApplicationState
+from agent.application.trial import detect_unit_failure
+from agent.service.query import add_failure_details
+from agent.service.status import ServiceState, ServiceStatus
+from agent.service.systemd import ACTIVE_ENTER, INACTIVE_ENTER, SERVICE_CHECK_UNIT, Unit
 
 pytestmark = pytest.mark.wording
 
@@ -29,7 +33,7 @@ def test_failover_leads_to_the_recipe_only_after_clean_exits(world, result, exit
         "Result": result,
         "ExecMainStatus": exit_code,
         "NRestarts": "5",
-        loader.INACTIVE_ENTER: "1500000",  # This precedes the stop.
+        INACTIVE_ENTER: "1500000",  # This precedes the stop.
     }
     world.set_peer_voting("node2", is_candidate=True)
     world.run()
@@ -57,13 +61,13 @@ def test_restart_is_not_called_a_crash(
         "Result": "success" if exit_code == "0" else "exit-code",
         "ExecMainStatus": exit_code,
         "NRestarts": "3",
-        loader.ACTIVE_ENTER: str(time.monotonic_ns() // 1000),
+        ACTIVE_ENTER: str(time.monotonic_ns() // 1000),
     }
-    check = loader.SERVICE_CHECK_UNIT
-    units = {WORKER: loader.Unit(properties), check: loader.Unit({"ActiveState": "activating"})}
+    check = SERVICE_CHECK_UNIT
+    units = {WORKER: Unit(properties), check: Unit({"ActiveState": "activating"})}
     world.paths.check_failure.write_text(check_failure)
-    status = loader.ServiceStatus(transitioning_units=(check,), restarted_units=(WORKER,))
-    message = loader.add_failure_details(world.paths, status, units).message_suffix
+    status = ServiceStatus(transitioning_units=(check,), restarted_units=(WORKER,))
+    message = add_failure_details(world.paths, status, units).message_suffix
     assert WORKER in message
     assert "crash" not in message
     assert (RECIPE in message) == has_recipe
@@ -71,14 +75,14 @@ def test_restart_is_not_called_a_crash(
 
 @pytest.mark.parametrize("failed_units", [(), (WORKER,)], ids=["one exit", "start limit"])
 def test_failed_trial_leads_to_the_recipe(failed_units):
-    service = loader.ServiceStatus(
-        loader.ServiceState.RUNNING,
+    service = ServiceStatus(
+        ServiceState.RUNNING,
         failed_units=failed_units,
         may_have_worker=bool(failed_units),
         restarted_units=(WORKER,),
         restart_count=1,
     )
-    state = loader.detect_unit_failure(loader.ApplicationState(baseline_restarts=0), service)
+    state = detect_unit_failure(ApplicationState(baseline_restarts=0), service)
     assert state.failed_unit == WORKER
     assert "crash" not in state.failure_reason
     assert RECIPE in state.failure_reason

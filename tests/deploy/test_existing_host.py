@@ -21,7 +21,7 @@ from deploy.release.edit import build_first_release
 from deploy.release.publish import DirectorySite, publish_release
 from deploy.release.signing import format_allowed_signers, read_public_key
 from deploy.state_dir import get_state_dir
-from tests.agent.support.loader import SOURCE
+from tests.agent.support.agent_source import SOURCE
 from tests.agent.support.world import localize_agent
 from tests.deploy.support.site import read_site_files
 from tests.support.http_server import Page, open_web_servers

@@ -7,9 +7,11 @@ import time
 
 import pytest
 
+from agent.reporting.history import HistoryContext, format_history_line
+from agent.util.clocks import format_utc_ms
+from agent.util.json_codec import json_fields, keys_to_attributes
 from agent.util.reason import Reason, collect_reason_fields
 from deploy.cli.status import history_command
-from tests.agent.support import loader
 from tests.deploy.support import fake_nodes
 from tests.support.http_server import Page
 from tests.support.messages import assert_names
@@ -28,15 +30,13 @@ class HistoryFile:
     """The history file of one node."""
 
     def __init__(self, node):
-        self.known = loader.HistoryContext(node)
+        self.known = HistoryContext(node)
         self.lines = []
 
     def append(self, seconds_ago, event="role", **parts):
-        known = {
-            key: parts.pop(key) for key in loader.json_fields(loader.HistoryContext) if key in parts
-        }
-        self.known = self.known._replace(**loader.keys_to_attributes(loader.HistoryContext, known))
-        self.lines.append(loader.format_history_line(event, NOW - seconds_ago, self.known, parts))
+        known = {key: parts.pop(key) for key in json_fields(HistoryContext) if key in parts}
+        self.known = self.known._replace(**keys_to_attributes(HistoryContext, known))
+        self.lines.append(format_history_line(event, NOW - seconds_ago, self.known, parts))
         return self
 
 
@@ -49,7 +49,7 @@ def make_power_cut_histories(order="drain node1"):
     one.append(9000, active="node1", term=10, release=1, reason=f"node1 {began}")
     for other, seen, noted in ((two, 5002, 5000), (three, 5003, 4999.5)):
         other.append(8999.9, active="node1", term=10, release=1, reason="it is passive")
-        lost = {"reason": "node1 does not answer", "seen_at": loader.format_utc_ms(NOW - seen)}
+        lost = {"reason": "node1 does not answer", "seen_at": format_utc_ms(NOW - seen)}
         other.append(noted, active="", **lost)
     two.append(4990, active="node2", term=20, reason=f"node2 {began}")
     three.append(4989.8, active="node2", term=20, reason="node3 is passive")
@@ -141,7 +141,7 @@ def test_since_option_hides_older_failovers(cluster):
 def test_ongoing_outage_is_listed_last(cluster):
     histories = make_power_cut_histories()
     for name in ("node1", "node3"):
-        lost = {"reason": "node2 does not answer", "seen_at": loader.format_utc_ms(NOW - 62)}
+        lost = {"reason": "node2 does not answer", "seen_at": format_utc_ms(NOW - 62)}
         histories[name].append(60, active="", **lost)
     serve_histories(cluster, histories, off="node2")
     last = fetch_role_changes(cluster)[-1]
@@ -220,7 +220,7 @@ def test_history_shows_a_repeatedly_aborted_start_once(cluster):
 
 def test_history_shows_which_systemd_unit_was_killed(cluster):
     histories = make_power_cut_histories()
-    reason = loader.Reason("stop_killed", "redis.service was killed", unit="redis.service")
+    reason = Reason("stop_killed", "redis.service was killed", unit="redis.service")
     histories["node1"].append(990, "killed", reason=reason)
     serve_histories(cluster, histories)
     assert "node1: redis.service was killed." in cluster.run(history_command).output

@@ -7,8 +7,9 @@ from graphlib import CycleError, TopologicalSorter
 
 import pytest
 
+from agent.config.settings import read_agent_settings
+from agent.config.timing import choose_default_cycle_seconds
 from deploy.cluster.settings import Settings
-from tests.agent.support import loader
 from tests.deploy.support.imports import (
     CHECKOUT,
     find_imports,
@@ -206,10 +207,10 @@ def test_cli_and_agent_have_same_default_settings(tmp_path):
     period = Settings.period_seconds
     look = Settings.look_seconds
     pause = Settings.pause_seconds
-    without = loader.read_agent_settings(tmp_path / "loader.conf")
+    without = read_agent_settings(tmp_path / "loader.conf")
     assert without.timing.period_seconds == period
     assert without.peer_address == Settings.peer_address
-    assert without.timing.look_seconds == loader.choose_default_cycle_seconds(period) == look
+    assert without.timing.look_seconds == choose_default_cycle_seconds(period) == look
     assert without.timing.pause_seconds == pause
     assert without.bootstrap_url == ""
     assert without.scheduled_events is True

@@ -5,9 +5,11 @@ import time
 
 import pytest
 
+from agent.reporting.history import HistoryContext
+from agent.util.clocks import format_utc_ms
+from agent.util.json_codec import to_json
 from agent.util.reason import Reason
 from deploy.cli.status import history_command
-from tests.agent.support import loader
 from tests.deploy.support import fake_nodes
 from tests.support.http_server import Page
 from tests.support.messages import assert_names
@@ -23,14 +25,12 @@ def serve_log(cluster, name, *entries):
     began_at = time.time() - 3600
     lines = []
     for seconds, event, details in entries:
-        context = loader.HistoryContext(name, details.get("active", ""), details.get("term", 0))
-        fields = {"at": loader.format_utc_ms(began_at + seconds), "event": event}
+        context = HistoryContext(name, details.get("active", ""), details.get("term", 0))
+        fields = {"at": format_utc_ms(began_at + seconds), "event": event}
         fields["is_late"] = details.get("is_late", False)
         codes = {"codes": {"reason": details["code"]}} if "code" in details else {}
         lines.append(
-            json.dumps(
-                fields | loader.to_json(context) | {"reason": details.get("why", "")} | codes
-            )
+            json.dumps(fields | to_json(context) | {"reason": details.get("why", "")} | codes)
         )
     cluster.nodes[name].pages["/history.jsonl"] = Page("\n".join(lines))
 

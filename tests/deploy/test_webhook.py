@@ -5,6 +5,8 @@ import json
 import pytest
 from click.testing import CliRunner
 
+from agent.features.notifications import WEBHOOK_URL_PATTERN
+from agent.update.release_client import decrypt_with_keys
 from deploy.cli.plan import plan_command
 from deploy.cluster.settings import Settings
 from deploy.release.edit import (
@@ -14,7 +16,6 @@ from deploy.release.edit import (
     set_webhook,
 )
 from deploy.release.signing import decrypt_text, format_allowed_signers
-from tests.agent.support import loader
 from tests.deploy.support.releases import NODES, OWN_KEY
 
 pytestmark = pytest.mark.slow
@@ -40,7 +41,7 @@ def key(tmp_path):
 
 
 def decrypt_as_node(secret, key):
-    return loader.decrypt_with_keys(secret, [bytes.fromhex(key)], loader.WEBHOOK_URL_PATTERN)
+    return decrypt_with_keys(secret, [bytes.fromhex(key)], WEBHOOK_URL_PATTERN)
 
 
 def test_webhook_url_is_encrypted_in_cluster_config(key):

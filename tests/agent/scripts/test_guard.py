@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from tests.agent.support import loader
+from agent.update.embedded_files import EMBEDDED_FILES
 
 NODES = {
     "node1": {"private_ip": "10.0.0.4", "public_ip": "10.0.0.4"},
@@ -26,6 +26,6 @@ def test_guard_blocks_each_current_node_address_once(tmp_path, fake_program, rel
         release.write_text(json.dumps({"nodes": nodes}, separators=(",", ":")))
     fake_program("systemctl", "echo 1")
     fake_program("ip", f'[ "$1" != -batch ] || cat > {tmp_path}/routes')
-    script = loader.EMBEDDED_FILES["guard.sh"].replace("/etc/bootstrap", str(tmp_path))
+    script = EMBEDDED_FILES["guard.sh"].replace("/etc/bootstrap", str(tmp_path))
     subprocess.run(["sh", "-c", script], check=True)
     assert [line.split()[3] for line in (tmp_path / "routes").read_text().splitlines()] == expected

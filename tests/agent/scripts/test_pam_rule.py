@@ -4,15 +4,16 @@ import subprocess
 
 import pytest
 
-from tests.agent.support import loader
+from agent.update.embedded_files import EMBEDDED_FILES
+from agent.update.render_files import render_node_files
 from tests.support.builds import write_tree
 
-RULE = loader.EMBEDDED_FILES["pam.conf"]
+RULE = EMBEDDED_FILES["pam.conf"]
 STACK = "# A comment.\nsession optional pam_systemd.so\n"
 
 
 def run_pam_script(root, command):
-    script = loader.render_node_files(20, 80, "", ())["/etc/bootstrap/pam.sh"]
+    script = render_node_files(20, 80, "", ())["/etc/bootstrap/pam.sh"]
     for directory in ("/etc/", "/run/", "/proc/self/"):
         script = script.replace(directory, f"{root}{directory}")
     return subprocess.run(["sh", "-c", script, "pam.sh", command], check=False).returncode

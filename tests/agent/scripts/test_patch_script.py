@@ -6,7 +6,9 @@ import subprocess
 
 import pytest
 
-from tests.agent.support import loader
+from agent.update.embedded_files import EMBEDDED_FILES
+from agent.update.os_patching import read_patch_progress, read_planned_updates
+from agent.util.paths import Paths
 
 pytestmark = pytest.mark.skipif(not shutil.which("apt-get"), reason="needs apt")
 
@@ -15,7 +17,7 @@ PACKAGE = "Package: {}\nVersion: {}\nArchitecture: all\nMaintainer: x\nDescripti
 
 def list_updates(root, phased_percentages):
     """Let patch.sh list the updates of packages with these phases, and return the node's paths."""
-    paths = loader.Paths(str(root))
+    paths = Paths(str(root))
     for directory in (paths.config_dir, root / "source", root / "lists/partial", root / "empty"):
         directory.mkdir(parents=True)
     installed = [
@@ -42,7 +44,7 @@ def list_updates(root, phased_percentages):
     }
     (root / "apt.conf").write_text("".join(f'{key} "{value}";\n' for key, value in options.items()))
     (paths.config_dir / "patched").write_text("7 lists\n")
-    script = loader.EMBEDDED_FILES["patch.sh"].replace("/etc/bootstrap", str(paths.config_dir))
+    script = EMBEDDED_FILES["patch.sh"].replace("/etc/bootstrap", str(paths.config_dir))
     script = script.replace("/run/reboot-required", str(root / "reboot-required"))
     environment = {"PATH": os.environ["PATH"], "APT_CONFIG": str(root / "apt.conf")}
     subprocess.run(["sh", "-c", script], env=environment, check=True, timeout=50)
@@ -51,8 +53,8 @@ def list_updates(root, phased_percentages):
 
 def test_update_that_ubuntu_has_halted_is_not_installed(tmp_path):
     paths = list_updates(tmp_path, {"halted": 0, "released": 100})
-    assert loader.read_patch_progress(paths).step == "waits"
-    assert loader.read_planned_updates(paths) == {"released": "1:2"}
+    assert read_patch_progress(paths).step == "waits"
+    assert read_planned_updates(paths) == {"released": "1:2"}
     assert not (paths.config_dir / "kept_back").exists()
 
 
@@ -60,4 +62,4 @@ def test_update_that_ubuntu_has_halted_is_not_installed(tmp_path):
 def test_node_without_updates_takes_a_turn_only_if_a_reboot_is_due(tmp_path, is_reboot_due, step):
     if is_reboot_due:
         (tmp_path / "reboot-required").touch()
-    assert loader.read_patch_progress(list_updates(tmp_path, {})).step == step
+    assert read_patch_progress(list_updates(tmp_path, {})).step == step

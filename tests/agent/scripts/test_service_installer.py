@@ -7,10 +7,12 @@ import random
 
 import pytest
 
+from agent.application.setup_result import find_setup_problem
 from agent.installer.accounts import ACCOUNTS_STATE_FILE, snapshot_accounts
+from agent.installer.description import EXIT_EXPLAINED, INSTALLER_NAME
 from agent.installer.state_files import load_state_file
 from agent.installer.units import get_drop_in_path
-from tests.agent.support import loader
+from agent.util.paths import Paths
 from tests.agent.support.disk_nodes import boot_disk_nodes
 from tests.agent.support.installer_node import FAKE_SYSTEMCTL, InstallerNode
 from tests.support.builds import LARGE_BYTES, write_tree
@@ -64,16 +66,14 @@ def test_missing_directory_is_created_for_the_application(node, units, directory
 @pytest.mark.slow
 def test_directory_of_a_dynamic_user_is_refused_with_advice_that_works(node):
     files = {"billing.service": "User=billing\nDynamicUser=yes\n"}
-    output = node.install(
-        make_table(["billing"], ["/var/lib/billing"]), files, code=loader.EXIT_EXPLAINED
-    )
+    output = node.install(make_table(["billing"], ["/var/lib/billing"]), files, code=EXIT_EXPLAINED)
     assert_names(parse_unit_output("setup.service", output)[-1].message, "/var/lib/private")
-    failure = f"{loader.INSTALLER_NAME} failed (exit code {loader.EXIT_EXPLAINED})"
+    failure = f"{INSTALLER_NAME} failed (exit code {EXIT_EXPLAINED})"
     node.write("/etc/bootstrap/setup.failed", failure)
-    paths = loader.Paths(node.root)
+    paths = Paths(node.root)
     paths.setup_checksums.touch()
     node.get_path("/etc/bootstrap/setup.done").unlink()
-    assert_names(loader.find_setup_problem(paths).message, "billing.service", "/var/lib/private")
+    assert_names(find_setup_problem(paths).message, "billing.service", "/var/lib/private")
 
     files["billing.service"] += "StateDirectory=billing\n"
     node.install(make_table(["billing"], ["/var/lib/private/billing"]), files)

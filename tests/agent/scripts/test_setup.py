@@ -15,13 +15,16 @@ from typing import NamedTuple
 import pytest
 import yaml
 
+from agent.application.setup_result import find_setup_problem
+from agent.disk.listed_places import CONFINEMENT_DROP_IN, UNCONFINED_UNITS_PATH
+from agent.update.render_files import render_node_files
+from agent.util.paths import Paths
 from agent.util.refusal import parse_refusal
 from deploy import CommandError
 from deploy.cluster.setup_files import format_checksums, read_setup_files
 from deploy.operations.nodes.journals import find_errors
 from deploy.release.signing import run_openssl_enc
 from deploy.util.checkout import CHECKOUT_DIR
-from tests.agent.support import loader
 from tests.deploy.support.user_data import make_user_data
 from tests.support.http_server import NOT_FOUND, Page, open_web_servers
 from tests.support.journal import parse_unit_output
@@ -85,7 +88,7 @@ class Node:
     def write_first_boot_files(self, setup, *, room=True):
         """Write the first-boot files. Without `room`, omit the contents of `setup`."""
         url = f"{self.site.url}/bootstrap"
-        node_files = loader.render_node_files(20, 80, url, ())
+        node_files = render_node_files(20, 80, url, ())
         (self.etc / "setup.py").write_text(self.localize(node_files["/etc/bootstrap/setup.py"]))
         written = yaml.safe_load(make_user_data(bootstrap_url=url, setup=setup))["write_files"]
         for file in written:
@@ -192,10 +195,10 @@ def test_application_installer_runs_once_in_its_own_directory(node):
 
 
 def test_version_without_a_service_table_ends_the_confinement_of_an_earlier_one(node):
-    drop_in = node.root / "etc/systemd/system/web.service.d" / loader.CONFINEMENT_DROP_IN
+    drop_in = node.root / "etc/systemd/system/web.service.d" / CONFINEMENT_DROP_IN
     drop_in.parent.mkdir(parents=True)
     drop_in.touch()
-    notes = node.root / loader.UNCONFINED_UNITS_PATH[1:]
+    notes = node.root / UNCONFINED_UNITS_PATH[1:]
     notes.parent.mkdir(parents=True, exist_ok=True)
     notes.touch()
     node.install_version({"setup.sh": ONCE})
@@ -362,7 +365,7 @@ def test_node_without_room_for_the_parts_says_so_and_keeps_its_files(node):
     names = [f"@{number}-app.jar" for number in range(disk_bytes // (16 << 20))]
     (node.etc / "setup.sha256").write_text(format_checksums(dict.fromkeys(names, b"")))
     assert parse_refusal(node.run_setup().output).code == "no_room"
-    problem = loader.find_setup_problem(loader.Paths(str(node.root)))
+    problem = find_setup_problem(Paths(str(node.root)))
     assert_names(problem.message, node.etc, "MB")
     assert (node.etc / "setup/old.conf").exists()
 

@@ -12,13 +12,20 @@ from pathlib import Path
 
 import pytest
 
+from agent.config.settings import MAX_STOP_SECONDS, SHARED_SETTING_FIELDS, AgentSettings
+from agent.config.timing import derive_timing
+from agent.protocol.state import create_initial_state
+from agent.service.systemd import STOP_UNIT
+from agent.update.embedded_files import EMBEDDED_FILES
+from agent.update.install import INSTALLER_UNIT
 from agent.update.render_files import (
     DEDICATED_APACHE_DIR,
     build_period_substitutions,
     render_node_files,
 )
+from agent.util.json_codec import to_json
+from agent.util.paths import Paths
 from deploy.cluster.settings import Settings
-from tests.agent.support import loader
 from tests.support.packaging import run_command
 from tests.support.systemd_analyze import skip_without_systemd_analyze
 from tests.support.unit_file import Unit
@@ -131,7 +138,7 @@ def compute_longest_cycle_seconds(times):
 
 @pytest.mark.parametrize(("period", "cycle"), TIMINGS)
 def test_slowest_election_round_does_not_trigger_watchdog(period, cycle):
-    times = loader.derive_timing(period, cycle, 0)
+    times = derive_timing(period, cycle, 0)
     assert compute_longest_cycle_seconds(times) < cycle
     silent_seconds = cycle + compute_longest_cycle_seconds(times) - times.max_last_cycle_seconds
     assert silent_seconds < read_numeric_settings("loader.service", period)["WatchdogSec"]
@@ -157,13 +164,13 @@ REQUIRED_SETTINGS = {
         "RuntimeDirectoryPreserve",
         "yes",
     ),
-    "stop unit can run during shutdown": (loader.STOP_UNIT, "Unit", "DefaultDependencies", "no"),
+    "stop unit can run during shutdown": (STOP_UNIT, "Unit", "DefaultDependencies", "no"),
     "crashing agent triggers rollback": ("loader.service", "Unit", "OnFailure", "rollback.service"),
     "rollback needs a trial": (
         "rollback.service",
         "Unit",
         "ConditionPathExists",
-        str(loader.Paths().rollback_ready_flag),
+        str(Paths().rollback_ready_flag),
     ),
     "boot stops the service first": (
         "bootup.service",
@@ -188,13 +195,13 @@ def test_unit_that_runs_on_an_idle_node_keeps_its_starts_out_of_the_journal(name
 
 def test_rollback_scripts_do_not_need_python():
     for script in ("rollback", "undo"):
-        assert "python" not in loader.EMBEDDED_FILES[f"{script}.sh"]
+        assert "python" not in EMBEDDED_FILES[f"{script}.sh"]
 
 
 @pytest.mark.parametrize(("checks", "health_seconds"), [(200, 5), (15, 60)])
 def test_health_check_unit_timeout_allows_for_many_slow_checks(checks, health_seconds):
-    allowed = loader.SHARED_SETTING_FIELDS["health_seconds"].metadata["allowed"]
-    assert loader.AgentSettings().health_seconds == 5
+    allowed = SHARED_SETTING_FIELDS["health_seconds"].metadata["allowed"]
+    assert AgentSettings().health_seconds == 5
     assert allowed[-1] == 60
     limit = run_systemd_analyze(
         "timespan", read_unit("health.service")["Service"]["TimeoutStartSec"]
@@ -210,7 +217,7 @@ def test_systemd_requests_handover_before_it_stops_agent():
     handover = read_unit("handover.service")
     assert run["PartOf"] == handover["Unit"]["PartOf"] == "loader.timer"
     assert handover["Unit"]["After"] == "loader.service"
-    assert handover["Service"]["ExecStop"] == f"/bin/touch {loader.Paths().leaving_flag}"
+    assert handover["Service"]["ExecStop"] == f"/bin/touch {Paths().leaving_flag}"
     assert "apache2.service" in run["After"].split()
     assert "handover.service" in read_unit("loader.timer")["Unit"]["Wants"].split()
     # systemd runs ExecStop only for an active unit.
@@ -229,10 +236,8 @@ def test_systemd_requests_handover_before_it_stops_agent():
 def test_stopping_agent_unit_on_active_node_waits_for_agent_to_exit(
     tmp_path, leaving, role, asks, waits
 ):
-    state = loader.create_initial_state("epoch", 0, loader.derive_timing(20, 2, 5))
-    (tmp_path / "state.json").write_text(
-        json.dumps(loader.to_json(state) | {"role": role, "asks": asks})
-    )
+    state = create_initial_state("epoch", 0, derive_timing(20, 2, 5))
+    (tmp_path / "state.json").write_text(json.dumps(to_json(state) | {"role": role, "asks": asks}))
     if leaving:
         (tmp_path / "leaving").touch()
     line = read_unit("loader.service")["Service"]["ExecStop"].removeprefix("-")
@@ -253,7 +258,7 @@ def test_stopping_agent_unit_on_active_node_waits_for_agent_to_exit(
 
 def test_unit_files_and_agent_use_same_apache_paths(tmp_path):
     (tmp_path / DEDICATED_APACHE_DIR.lstrip("/")).mkdir(parents=True)
-    paths = loader.Paths(str(tmp_path))
+    paths = Paths(str(tmp_path))
     files = render_node_files(20, 8001, "", ("node1",))
     found = {Path(path).name: Unit(files[path]) for path in files if path.endswith(".service")}
 
@@ -272,11 +277,11 @@ def test_unit_files_and_agent_use_same_apache_paths(tmp_path):
 
 def test_fencing_unit_has_no_condition_or_start_limit():
     ends = read_unit("fence-clock.service")["Service"]["ExecStart"]
-    assert ends == f"/bin/systemctl start --no-block {loader.STOP_UNIT}"
-    assert "Condition" not in (SYSTEMD / loader.STOP_UNIT).read_text()
-    assert read_unit(loader.STOP_UNIT)["Unit"]["StartLimitIntervalSec"] == "0"
-    longest_seconds = loader.MAX_STOP_SECONDS + 10
-    assert float(read_unit(loader.STOP_UNIT)["Service"]["TimeoutStartSec"]) > longest_seconds
+    assert ends == f"/bin/systemctl start --no-block {STOP_UNIT}"
+    assert "Condition" not in (SYSTEMD / STOP_UNIT).read_text()
+    assert read_unit(STOP_UNIT)["Unit"]["StartLimitIntervalSec"] == "0"
+    longest_seconds = MAX_STOP_SECONDS + 10
+    assert float(read_unit(STOP_UNIT)["Service"]["TimeoutStartSec"]) > longest_seconds
 
 
 @pytest.mark.parametrize(("until", "ends"), [("20200101000000", True), ("99991231235959", False)])
@@ -291,7 +296,7 @@ def test_clock_change_triggers_fencing_only_if_lease_has_expired(tmp_path, until
 
 
 def test_agent_can_write_only_to_its_own_directories():
-    paths = loader.Paths()
+    paths = Paths()
     service = read_unit("loader.service")["Service"]
     assert service["ProtectSystem"] == "full"
     assert service["DevicePolicy"] == "closed"
@@ -310,7 +315,7 @@ def test_needrestart_skips_cluster_units_but_not_apache():
     """needrestart reads this file as Perl."""
     conf = Path(__file__).parents[3] / "agent/templates/needrestart.conf"
     services = [name for name in UNITS if name.endswith(".service")]
-    ours = [*services, "keeper-7.service", loader.INSTALLER_UNIT]
+    ours = [*services, "keeper-7.service", INSTALLER_UNIT]
     names = [*ours, "apache2.service", "apache2@bootstrap.service", "installer.service"]
     script = "our %nrconf; do shift or die; @out = @{$nrconf{blacklist_rc}}; "
     script += "for $n (@ARGV) { print qq($n ) unless grep { $n =~ /$_/ } @out }"

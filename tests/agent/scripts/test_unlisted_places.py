@@ -6,8 +6,9 @@ import re
 
 import pytest
 
-from agent.installer.description import EXIT_EXPLAINED
-from tests.agent.support import loader
+from agent.application.installation import read_refused_places
+from agent.installer.description import EXIT_EXPLAINED, INSTALLER_NAME
+from agent.util.paths import Paths
 from tests.agent.support.disk_nodes import boot_disk_nodes
 from tests.agent.support.installer_node import InstallerNode
 
@@ -56,12 +57,12 @@ def test_agent_publishes_all_places_although_the_reason_is_cut(node):
     names = [f"/srv/a-directory-with-a-long-name-{number:02}" for number in range(20)]
     files = write_script(f"install -d -o shop {' '.join(names)}")
     get_printed_lines(node, SHOP, files, SCRIPT_SETTING)
-    node.write("/etc/bootstrap/setup.failed", f"{loader.INSTALLER_NAME} failed (exit code 78)")
+    node.write("/etc/bootstrap/setup.failed", f"{INSTALLER_NAME} failed (exit code 78)")
     node.get_path("/etc/bootstrap/setup.done").unlink()
-    paths = loader.Paths(node.root)
-    assert loader.read_refused_places(paths).paths == names
+    paths = Paths(node.root)
+    assert read_refused_places(paths).paths == names
     node.fail('units = ["missing"]')
-    assert loader.read_refused_places(paths) is None
+    assert read_refused_places(paths) is None
 
 
 def test_packaged_server_without_a_user_setting_is_refused(node):

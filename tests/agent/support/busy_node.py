@@ -20,10 +20,13 @@ import pytest
 import requests
 import urllib3
 
+from agent.runtime.keeper import is_lease_valid
+from agent.util.clocks import read_boot_clock
+from agent.util.files import hash_file
 from deploy.release.signing import encrypt_text
-from tests.agent.support import loader
 from tests.agent.support.fake_systemd import write_program
 from tests.agent.support.notifications import OK, WEBHOOK_HOST
+from tests.agent.support.patch_agent import agent_clock
 from tests.agent.support.world import open_world
 from tests.support.agent_modules import CHECKOUT, AgentModules, load_agent_copy
 from tests.support.http_server import CLOSES, NOT_FOUND, RecordedRequest
@@ -85,7 +88,7 @@ class BusyNode:
         assert world.is_active
         assert world.read_status()["warnings"] == []
         self._files = self._read_files()
-        self._saved_at = loader.time.now.value
+        self._saved_at = agent_clock().now.value
         self._units = dict(world.systemd.units)
 
     def _on_call(self, function):
@@ -98,7 +101,7 @@ class BusyNode:
         agent = self.agent = AgentModules(list(modules.values()))
         agent.Paths.__init__.__defaults__ = (str(self.world.root),)
         agent.METADATA_URL = self.world.metadata_url
-        agent.time = loader.time
+        agent.time = agent_clock()
         agent.run_systemd_command = self.world.systemd.execute
         run_command = agent.run_command
         outputs = {}
@@ -124,7 +127,7 @@ class BusyNode:
         world.join_unit("shop.service")
         world.join_unit("backup.timer")
         world.systemd.units["backup.service"] = "inactive"
-        due = time.strftime("%a %Y-%m-%d %H:%M:%S UTC", time.gmtime(loader.time.time() + 10**6))
+        due = time.strftime("%a %Y-%m-%d %H:%M:%S UTC", time.gmtime(agent_clock().time() + 10**6))
         world.systemd.properties = {
             "backup.timer": {
                 "Triggers": "backup.service",
@@ -139,12 +142,12 @@ class BusyNode:
         unit_file.write_text("[Service]\nEnvironmentFile=/etc/shop.env\nExecStart=/bin/shop\n")
         Path(paths.root, "etc/shop.env").touch()
         write_program(paths.config_dir / "health.d/shop", "exit 0")
-        paths.health.write_text(f"{loader.read_boot_clock() + 10**6:.2f} 0 5 0\n\n")
+        paths.health.write_text(f"{read_boot_clock() + 10**6:.2f} 0 5 0\n\n")
         (paths.config_dir / "setup.done").touch()
         paths.setup_checksums.write_text(f"{CHECKSUMS}\n")
         world.serve(WEBHOOK_HOST, "/secret", OK)
         world.announce_events()
-        build = loader.hash_file(paths.agent_file)[:12]
+        build = hash_file(paths.agent_file)[:12]
         world.peer_builds = dict.fromkeys(world.peers, (build, True))
         self.make_peers_vote()
         encrypt = functools.partial(encrypt_text, key_file=paths.cluster_key)
@@ -182,7 +185,7 @@ class BusyNode:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_bytes(data)
                 os.utime(path, ns=(saved.st_atime_ns, saved.st_mtime_ns))
-        loader.time.now.value = self._saved_at
+        agent_clock().now.value = self._saved_at
         self.world.systemd.units = dict(self._units)
         self.world.systemd.stopped_at = float("inf")
         self.make_peers_vote()
@@ -206,7 +209,7 @@ class BusyNode:
     @property
     def passes_probe(self):
         """Return whether Apache would answer the load balancer's probe."""
-        return self.world.is_active and loader.is_lease_valid(self.paths)
+        return self.world.is_active and is_lease_valid(self.paths)
 
     def list_warning_codes(self):
         return [warning["code"] for warning in self.world.read_status()["warnings"]]

@@ -10,9 +10,9 @@ import os
 import subprocess
 from contextlib import contextmanager
 
+from agent.update.embedded_files import NODE_PROGRAMS
+from agent.update.packing import pack_program
 from agent.util.refusal import parse_refusal
-from deploy.release.bundle import DISK_ENTRY_MODULE, bundle_modules
-from deploy.util.checkout import CHECKOUT_DIR
 
 DATA = "/var/lib/shop"
 STORE = "/srv/active/cluster-directories"
@@ -154,7 +154,7 @@ class Node:
 
 @functools.cache
 def build_disk_program():
-    return bundle_modules(CHECKOUT_DIR, DISK_ENTRY_MODULE)
+    return pack_program(NODE_PROGRAMS["disk.py"])
 
 
 @contextmanager

@@ -10,11 +10,25 @@ from functools import partial
 from multiprocessing.connection import Client, Listener
 from pathlib import Path
 
-from tests.agent.support import loader
+from agent.service.loaded_units import KEEP_LOADED_PREFIX
+from agent.service.records import START_GUARD_DROP_IN_NAME, known_units
+from agent.service.start import WITHOUT_DEPENDENCIES
+from agent.service.systemd import (
+    ACTIVE_ENTER,
+    ACTIVE_TARGET,
+    INACTIVE_ENTER,
+    STOP_UNIT,
+    UNIT_PROPERTIES,
+    sentinel_name,
+)
+from agent.update.embedded_files import EMBEDDED_FILES
+from agent.update.install import INSTALLER_UNIT
+from agent.util.clocks import read_boot_clock
+from agent.util.systemctl import SystemdTimeoutError, choose_systemd_timeout
 from tests.agent.support.main_thread import report_blocking_call
 
-TARGET = loader.ACTIVE_TARGET
-STOP = loader.STOP_UNIT
+TARGET = ACTIVE_TARGET
+STOP = STOP_UNIT
 UPDATES = "patch.service"
 SETUP = "setup.service"
 
@@ -42,11 +56,11 @@ def call_systemd(address, clock, *argv, timeout_seconds=None):
     with Client(address) as connection:
         connection.send(argv)
         late_seconds, output = connection.recv()
-    limit_seconds = timeout_seconds or loader.choose_systemd_timeout(argv)
+    limit_seconds = timeout_seconds or choose_systemd_timeout(argv)
     if late_seconds:
         clock.wait(min(late_seconds, limit_seconds))
     if late_seconds > limit_seconds:
-        raise loader.SystemdTimeoutError(f"systemd did not respond within {limit_seconds:g} s")
+        raise SystemdTimeoutError(f"systemd did not respond within {limit_seconds:g} s")
     if isinstance(output, OSError):
         raise output
     if callable(output):
@@ -101,7 +115,7 @@ class Systemd:
                 return
             with connection, suppress(OSError, EOFError):
                 argv = connection.recv()
-                late_seconds = self.busy_until - loader.read_boot_clock()
+                late_seconds = self.busy_until - read_boot_clock()
                 late_seconds = max(late_seconds, self.delay_call(" ".join(argv)))
                 try:
                     connection.send((late_seconds, self.execute(*argv)))
@@ -110,24 +124,24 @@ class Systemd:
 
     def stay_busy(self, seconds):
         """Delay all responses until `seconds` from now."""
-        self.busy_until = loader.read_boot_clock() + seconds
+        self.busy_until = read_boot_clock() + seconds
 
     def execute(self, program, verb, *argv, timeout_seconds=None):  # noqa: ARG002
         """Execute a command, and return its output."""
-        if any(loader.KEEP_LOADED_PREFIX in word for word in argv):
+        if any(KEEP_LOADED_PREFIX in word for word in argv):
             return self._change_referring_units(program, verb, *argv)
         pages = " ".join(page.name for page in self._find_document_root().iterdir())
         call = " ".join([program, verb, *argv]) if program == "systemctl" else program
         (self.queries if verb == "show" else self.calls).append((call, pages))
         if verb in self.verbs_to_drop:
             self.verbs_to_drop.remove(verb)
-            raise loader.SystemdTimeoutError("systemd did not respond within 2 s")
+            raise SystemdTimeoutError("systemd did not respond within 2 s")
         if not self.is_responding:
-            raise loader.SystemdTimeoutError("systemd did not respond within 2 s")
+            raise SystemdTimeoutError("systemd did not respond within 2 s")
         if verb in self.verbs_to_refuse:
             self.verbs_to_refuse.remove(verb)
             raise OSError(f"the command `{program} {verb}` failed with exit code 1")
-        if loader.read_boot_clock() >= self.stopped_at:
+        if read_boot_clock() >= self.stopped_at:
             self.units = dict.fromkeys(self.stopping_units, self.state_after_stop)
             self.stopped_at = float("inf")
             self.paths.stopping_flag.unlink(missing_ok=True)
@@ -136,7 +150,7 @@ class Systemd:
         if program == "systemd-analyze":
             assert verb == "calendar"
             return self.calendar_output
-        if argv[:2] == (loader.WITHOUT_DEPENDENCIES, "--"):
+        if argv[:2] == (WITHOUT_DEPENDENCIES, "--"):
             self.units |= dict.fromkeys(argv[2:], {"start": "active", "stop": "inactive"}[verb])
             return ""
         verbs = {"show": self._show, "start": self._start, "set-environment": self._set_environment}
@@ -175,10 +189,10 @@ class Systemd:
 
     def _reload(self):
         """Write each unit's start guard, as generator.sh does."""
-        for name in loader.known_units(self.paths):
+        for name in known_units(self.paths):
             entries = self.paths.generator_dir / f"{name}.d"
             entries.mkdir(parents=True, exist_ok=True)
-            (entries / loader.START_GUARD_DROP_IN_NAME).touch()
+            (entries / START_GUARD_DROP_IN_NAME).touch()
         return ""
 
     def _set_environment(self, value):
@@ -188,13 +202,13 @@ class Systemd:
     def _run_transient_unit(self, argv):
         options = dict(word[2:].partition("=")[::2] for word in argv if word.startswith("--"))
         self.transient_units.append(options["unit"])
-        if options["unit"] == loader.INSTALLER_UNIT:
+        if options["unit"] == INSTALLER_UNIT:
             self.installs.append(" ".join(argv[-2:]))
             return ""
         *_, script, term, html = argv
         assert options["unit"] == f"keeper-{term}"
         assert html == str(self._find_document_root())
-        assert Path(script).read_text() == loader.EMBEDDED_FILES["stop.sh"]
+        assert Path(script).read_text() == EMBEDDED_FILES["stop.sh"]
         # The keeper must not depend on installed files, which may belong to another release.
         assert f"--property=ExecStopPost={' '.join(argv[-4:])}" in argv
         self.keepers.append(int(term))
@@ -208,10 +222,10 @@ class Systemd:
     def _show(self, properties, end, *names):
         if end == "--value":
             return self._get_properties(names[-1])[properties.removeprefix("--property=")] + "\n"
-        assert properties == f"--property={','.join(loader.UNIT_PROPERTIES)}"
+        assert properties == f"--property={','.join(UNIT_PROPERTIES)}"
         assert end == "--"
         return "\n\n".join(
-            "\n".join(f"{key}={unit.get(key, '')}" for key in loader.UNIT_PROPERTIES)
+            "\n".join(f"{key}={unit.get(key, '')}" for key in UNIT_PROPERTIES)
             for unit in map(self._get_properties, names)
         )
 
@@ -222,8 +236,8 @@ class Systemd:
             )
             entries = {
                 "Id": name,
-                loader.ACTIVE_ENTER: "1000000",
-                loader.INACTIVE_ENTER: f"{stop_requested_at * 10**6}",
+                ACTIVE_ENTER: "1000000",
+                INACTIVE_ENTER: f"{stop_requested_at * 10**6}",
             }
             return entries | self.properties.get(name, {})
         loaded = self.load_states.get(name, "loaded")
@@ -235,7 +249,7 @@ class Systemd:
             links = self.paths.agent_unit.parent.glob(f"{TARGET}.wants/*")
             entries["Wants"] = " ".join(connection.name for connection in links)
         else:
-            entries["Wants"] = loader.sentinel_name(name)  # generator.sh adds this.
+            entries["Wants"] = sentinel_name(name)  # generator.sh adds this.
         overrides = self.properties.get(name, {})
         changed = overrides.get("InactiveEnterTimestampMonotonic", "")  # A stop came last.
         return entries | {"StateChangeTimestampMonotonic": changed} | overrides
@@ -243,7 +257,7 @@ class Systemd:
     def _start(self, mode, name, *others):
         """Start one unit, active.target with all its units, or the unit that stops them."""
         assert mode == "--no-block"
-        if name == loader.WITHOUT_DEPENDENCIES or name.startswith("wanted@"):
+        if name == WITHOUT_DEPENDENCIES or name.startswith("wanted@"):
             assert all(other.startswith("wanted@") for other in others)
             return ""
         if name in self.units.keys() - {TARGET, STOP}:
@@ -273,7 +287,7 @@ class Systemd:
                 with suppress(FileNotFoundError):
                     self.paths.start_allowed_flag.replace(self.paths.stopping_flag)
                 self.stopping_units = before
-                self.stopped_at = loader.read_boot_clock() + self.stop_seconds
+                self.stopped_at = read_boot_clock() + self.stop_seconds
             return ""
         if (
             starts and not self.paths.start_allowed_flag.exists()

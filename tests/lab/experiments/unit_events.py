@@ -11,13 +11,13 @@ import subprocess
 import sys
 import time
 
+from agent.update.render_files import GENERATOR_PATH, render_node_files
 from deploy.lab import container, rootfs
 from deploy.lab.mounts import mount_lab_memory, mount_overlay
 from deploy.lab.network import NAME_PREFIX
 from deploy.lab.process import run_checked
 from deploy.release.edit import build_agent
 from deploy.util.files import ensure_directory
-from tests.agent.support import loader
 
 NAME = "fates"
 NODES = {
@@ -130,7 +130,7 @@ class Machine:
         self.container = container.Container(NAME, f"{NAME_PREFIX}{NAME}")
         mount_lab_memory()
         mount_overlay(rootfs.get_cache_path(suite), self.container.directory)
-        files = loader.render_node_files(20, 80, "http://203.0.113.10", NODES)
+        files = render_node_files(20, 80, "http://203.0.113.10", NODES)
         ours = ("active", "wanted", "started@", "forget-stop@", "generators", "stop.sh")
         files = {path: text for path, text in files.items() if any(state in path for state in ours)}
         files |= {
@@ -144,7 +144,7 @@ class Machine:
         }
         for path, text in files.items():
             self.write(path, text)
-        (self.container.root / loader.GENERATOR_PATH[1:]).chmod(0o755)
+        (self.container.root / GENERATOR_PATH[1:]).chmod(0o755)
         run_checked(["ip", "netns", "add", self.container.namespace])
         self.boot()
 

@@ -13,11 +13,11 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from unittest.mock import patch
 
+from agent.update.embedded_files import NODE_PROGRAMS
+from agent.update.packing import pack_program
 from deploy.lab import LAB_CACHE_DIR, rootfs
 from deploy.lab.mounts import unmount_and_remove
 from deploy.lab.variants import qemu, vm_image
-from deploy.release.bundle import DISK_ENTRY_MODULE, bundle_modules
-from deploy.util.checkout import CHECKOUT_DIR
 from tests.lab.support.defaults import SUITE
 from tests.lab.support.guests import LUN, Guest
 
@@ -127,7 +127,7 @@ class NvmeGuest(Guest):
         files = {
             "init": INIT_SCRIPT,
             "setup.sh": setup_script,
-            "disk.py": bundle_modules(CHECKOUT_DIR, DISK_ENTRY_MODULE),
+            "disk.py": pack_program(NODE_PROGRAMS["disk.py"]),
         }
         archive = vm_image.build_cpio_archive(
             {name: (vm_image.EXECUTABLE_MODE, text.encode()) for name, text in files.items()}
