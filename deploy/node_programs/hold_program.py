@@ -401,6 +401,7 @@ def finish_hold(units: Units) -> dict[str, Any]:
 def run_as_unit(script: str, *arguments: str, seconds: float) -> None:
     """Run a shell script so that it outlives a lost connection, and leaves no agent stopped."""
     argv = ["systemd-run", "--quiet", "--wait", "--collect", "--service-type=oneshot"]
+    argv += ["--description=Cluster: lift the hold"]  # The agent never takes this for an escape.
     argv += ["sh", "-ec", script, "sh", *arguments]
     # systemd would replace a variable in these arguments.
     run_systemd_command(*(word.replace("$", "$$") for word in argv), timeout_seconds=seconds)
