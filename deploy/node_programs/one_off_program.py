@@ -38,7 +38,7 @@ SUPERVISION_PATTERN = re.compile(
     | PIDFile | BusName | NotifyAccess | Sockets | FileDescriptorStore\w+ | NonBlocking | Slice
     | Restart\w* | StartLimit\w+ | FailureAction | SuccessExitStatus | Timeout\w+ | Watchdog\w+
     | RuntimeMaxSec | RuntimeRandomizedExtraSec | \w*Kill(Mode|Signal) | SendSIG\w+ | IgnoreSIGPIPE
-    | Standard\w+ | TTY\w+ | Utmp\w+""",
+    | Standard\w+ | TTY\w+ | Utmp\w+ | (No)?ExecPaths""",
     re.VERBOSE,
 )
 """Matches the settings that say what a unit runs, how systemd supervises it, and where it prints.

@@ -51,6 +51,7 @@ def test_command_gets_the_setting(tmp_path, text, setting):
         *("ExecStart=serve", "ExecStartPre=migrate", "ExecCondition=check", "ExecStopPost=clean"),
         *("Type=notify", "Restart=always", "PIDFile=/run/shop.pid", "WatchdogSec=5"),
         *("Slice=shop.slice", "KillMode=process", "StandardOutput=journal"),
+        "NoExecPaths=/",  # Debian's Redis may run no program but its server.
         "[Unit]\nOnFailure=page.service",
     ],
 )
