@@ -13,6 +13,7 @@ from agent.service.systemd import (
     INACTIVE_ENTER,
     INACTIVE_EXIT,
     SHIPPED_DROP_IN,
+    STATE_CHANGE,
     STOP_UNIT,
     Unit,
     sentinel_name,
@@ -76,6 +77,16 @@ def test_dependency_that_the_server_shares_with_the_worker_stays_essential():
 def test_promotion_starts_a_worker_whose_target_is_still_active(target, started):
     units = build_units({WORKER: {"WantedBy": "workers.target"}, "workers.target": target})
     assert evaluate_service(units, ServiceRecord()).extra_start_units == started
+
+
+@pytest.mark.parametrize(("changed_at", "codes"), [("200", []), ("400", ["unit_failed"])])
+def test_wanted_script_that_ends_before_its_sentinel_starts_has_not_failed(changed_at, codes):
+    """A later change of the state shows that somebody has reset a failure."""
+    times = {INACTIVE_EXIT: "100", ACTIVE_ENTER: "100", INACTIVE_ENTER: "200"}
+    script = times | {STATE_CHANGE: changed_at, "ExecMainPID": "7", "WantedBy": WEB}
+    late = {sentinel_name("script.service"): {ACTIVE_ENTER: "300"}}
+    units = build_units({WEB: {"Wants": "script.service"}, "script.service": script} | late)
+    assert [warning.code for warning in evaluate_service(units, ACTIVE).warnings] == codes
 
 
 def test_instance_counts_while_it_runs_but_is_not_recorded():
