@@ -1,6 +1,7 @@
 """Tells which application version a node's secrets belong to.
 
-agent/setup/credentials.py installs the secrets, and writes the files that are read here.
+agent/version/download/store_secrets.py installs the secrets, and writes the files that are read
+here.
 """
 
 from agent.util.files import read_optional_text

@@ -14,13 +14,13 @@ from typing import Any, NamedTuple
 
 from agent.data.mount_table import LOCAL_FILE_SYSTEMS
 from agent.disk.listed_places import list_places_without_entry
-from agent.installer.description import CHECK_UNIT, DESCRIPTION_NAME
-from agent.installer.state_files import STATE_DIR
 from agent.service.membership import Tie, is_in_operator_directory, query_members
 from agent.service.records import linked_units, read_shipped_units
 from agent.service.systemd import Unit
 from agent.util.files import read_optional_text
 from agent.util.paths import Paths
+from agent.version.install.description import CHECK_UNIT, DESCRIPTION_NAME
+from agent.version.install.state_files import STATE_DIR
 
 PLACES_STATE_FILE = "places.json"
 CLUSTER_UNITS = (CHECK_UNIT, "active-disk.service", "stop-active.service")

@@ -1,6 +1,7 @@
 """Recognize a write that has failed because cluster.toml does not list its place.
 
-agent/installer/confinement.py makes such writes fail. `status`, `check` and `logs` explain them.
+agent/version/install/confinement.py makes such writes fail. `status`, `check` and `logs` explain
+them.
 """
 
 import re

@@ -15,7 +15,6 @@ from typing import Annotated, Any, NamedTuple
 from agent.disk.directories_conf import read_directories_conf
 from agent.disk.listed_places import EVERYWHERE
 from agent.features.periodic_check import PeriodicCheck
-from agent.installer.installed_paths import find_installed_entry
 from agent.packages.inventory import (
     read_database_version,
     read_listed_packages,
@@ -27,6 +26,7 @@ from agent.util.json_codec import read_json, to_json
 from agent.util.node_warning import NodeWarning
 from agent.util.paths import Paths
 from agent.util.state_file import StateFile
+from agent.version.install.installed_paths import find_installed_entry
 
 MAX_EDITED_FILES = 3
 REPEAT_INSTALLATION = (

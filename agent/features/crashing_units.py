@@ -1,8 +1,8 @@
 """Finds the optional units that keep exiting with an error, such as a worker that cannot start.
 
 `systemctl show` counts restarts, but forgets how the runs have ended. So the journal is asked about
-each unit that has been restarted lately. agent/application/trial.py fails a new version for such a
-unit, unless a node remembers that it has crashed in the serving version too.
+each unit that has been restarted lately. agent/version/rollout/version_trial.py fails a new version
+for such a unit, unless a node remembers that it has crashed in the serving version too.
 """
 
 import json
@@ -10,7 +10,6 @@ import logging
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from agent.application.trial import MAX_ERRORS_IN_A_ROW, describe_error_streak, format_known_crash
 from agent.features.periodic_check import PeriodicCheck
 from agent.protocol.context import ClusterContext
 from agent.protocol.state import RolePhase
@@ -21,6 +20,11 @@ from agent.service.status import ServiceState, UnsteadyUnit
 from agent.util.node_warning import NodeWarning
 from agent.util.programs import run_program
 from agent.util.state_file import StateFile
+from agent.version.rollout.version_trial import (
+    MAX_ERRORS_IN_A_ROW,
+    describe_error_streak,
+    format_known_crash,
+)
 
 # systemd defines these IDs in sd-messages.h.
 UNIT_START_IDS = ("7d4958e842da4a758f6c1cdc7b36dcc5", "39f53479d3a045ac8e11786248231fbf")

@@ -3,12 +3,12 @@
 from collections.abc import Iterator
 
 from agent.features.periodic_check import PeriodicCheck
-from agent.setup.cron_jobs import advise_on_cron_job, list_warned_cron_files
 from agent.util.node_warning import PUBLISH_COMMAND, NodeWarning
+from agent.version.install.cron_jobs import advise_on_cron_job, list_warned_cron_files
 
 
 class CronOnEveryNodeFeature(PeriodicCheck):
-    """Reports the jobs that agent/setup/cron_watch.py has found, but could not refuse."""
+    """Reports the jobs that agent/version/install/cron_watch.py has found, but could not refuse."""
 
     def find_warnings(self) -> Iterator[NodeWarning]:
         """Yield a warning for each cron file that still has such a job."""

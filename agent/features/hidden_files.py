@@ -4,14 +4,14 @@ from pathlib import Path
 
 from agent.disk.directories_conf import list_shared_directories
 from agent.features.periodic_check import PeriodicCheck
-from agent.setup.hidden_changes import (
+from agent.util.node_warning import NodeWarning
+from agent.util.paths import Paths
+from agent.version.install.hidden_changes import (
     TAIL_SEPARATOR,
     HiddenChange,
     load_hidden_changes,
     read_file_state,
 )
-from agent.util.node_warning import NodeWarning
-from agent.util.paths import Paths
 
 MAX_NAMED_FILES = 3
 HIDDEN_FILES_REMEDY = (

@@ -3,13 +3,13 @@
 from collections.abc import Iterator
 
 from agent.features.periodic_check import PeriodicCheck
-from agent.installer.proven_version import WAIVED_REFUSALS_PATH
 from agent.util.files import read_optional_text
 from agent.util.node_warning import PUBLISH_COMMAND, NodeWarning
+from agent.version.install.proven_version import WAIVED_REFUSALS_PATH
 
 
 class WaivedRefusalsFeature(PeriodicCheck):
-    """Reports what agent/installer/proven_version.py has recorded."""
+    """Reports what agent/version/install/proven_version.py has recorded."""
 
     def find_warnings(self) -> Iterator[NodeWarning]:
         """Yield a warning for each refusal."""

@@ -4,7 +4,6 @@ import contextlib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from agent.application.setup_result import find_setup_problem
 from agent.protocol.context import ClusterContext
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import FitnessCheck
@@ -24,6 +23,7 @@ from agent.util.files import read_optional_text, write_atomic
 from agent.util.paths import Paths
 from agent.util.reason import Reason
 from agent.util.systemctl import try_systemctl
+from agent.version.rollout.setup_result import find_setup_problem
 
 
 def has_written_or_loaded_guard(paths: Paths, unit_name: str) -> bool:

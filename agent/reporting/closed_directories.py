@@ -16,8 +16,8 @@ from agent.disk.layout import find_path_problem
 from agent.disk.listed_places import CONFINEMENT_DROP_IN, is_inside_any, list_places_without_entry
 from agent.disk.login_paths import find_hidden_login_path
 from agent.disk.path_rules import PLACEHOLDER_SUFFIXES
-from agent.installer.accounts import read_account_rows
-from agent.installer.renumber import USER
+from agent.version.install.accounts import read_account_rows
+from agent.version.install.renumber import USER
 
 CLOSED_SEARCH_SECONDS = 30
 MAX_CLOSED_DIRECTORIES = 5

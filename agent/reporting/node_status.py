@@ -5,7 +5,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, NamedTuple
 
-from agent.application.failed_setup import FailedSetup
 from agent.config.service_stop import ServiceStop
 from agent.config.settings import AgentSettings
 from agent.data.unlisted import UnlistedData
@@ -21,6 +20,7 @@ from agent.util.json_codec import (
 )
 from agent.util.node_warning import NodeWarning
 from agent.util.reason import Reason, collect_reason_fields
+from agent.version.rollout.failed_setup import FailedSetup
 
 OCCASIONAL_STATUS_KEYS = (
     "awaited_canary",

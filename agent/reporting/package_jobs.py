@@ -11,7 +11,10 @@ from pathlib import Path
 from agent.disk.directories_conf import list_shared_directories
 from agent.service.records import known_units
 from agent.service.systemd import ACTIVE_TARGET
-from agent.setup.cron_jobs import (
+from agent.util.commands import run_command
+from agent.util.http_types import RequestError
+from agent.util.paths import Paths
+from agent.version.install.cron_jobs import (
     ACTIVE_NODE_GUARD,
     EVERY_NODE_COMMENT,
     SYSTEM_CRONTABS,
@@ -19,9 +22,6 @@ from agent.setup.cron_jobs import (
     list_unguarded_jobs,
     list_warned_cron_files,
 )
-from agent.util.commands import run_command
-from agent.util.http_types import RequestError
-from agent.util.paths import Paths
 
 NODE_PACKAGES = frozenset({"anacron", "apache2", "cron", "logrotate", "systemd"})
 """The jobs of these packages look after the node itself."""

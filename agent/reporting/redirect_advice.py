@@ -15,7 +15,9 @@ from agent.util.http_client import create_session, http_request
 from agent.util.http_types import RequestError
 from agent.util.paths import Paths
 
-INSTALLED_CHECK_PATH = "usr/local/lib/active-passive/check"  # agent/installer/units.py writes it.
+INSTALLED_CHECK_PATH = (
+    "usr/local/lib/active-passive/check"  # agent/version/install/units.py writes it.
+)
 REDIRECT_STATUS_CODES = (301, 302, 303, 307, 308)
 # These options change neither curl's request nor its handling of a redirect.
 PLAIN_CURL_OPTION = r"-[fsSk]+|--fail|--silent|--show-error|(?:-m|--max-time|-o|--output|>) ?\S+"

@@ -19,7 +19,7 @@ CHECK_FAILURE_BY_KIND = {
     "closed": "nothing listens on port {}",
     "loopback": "port {} is open only on the loopback address",
 }
-"""The failures that agent/installer/check.py records, each with one number."""
+"""The failures that agent/version/install/service_check.py records, each with one number."""
 
 
 def count_crashes(units: Units, names: Iterable[str]) -> dict[str, int]:

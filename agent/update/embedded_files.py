@@ -9,9 +9,9 @@ from pathlib import Path
 
 NODE_PROGRAMS = {
     "disk.py": "agent/disk/disk.py",
-    "setup.py": "agent/setup/setup.py",
-    "service-installer.py": "agent/installer/installer.py",
-    "service-check.py": "agent/installer/check.py",
+    "setup.py": "agent/version/install/setup.py",
+    "service-installer.py": "agent/version/install/installer.py",
+    "service-check.py": "agent/version/install/service_check.py",
 }
 """The entry module of each program that the agent packs and installs in /etc/bootstrap."""
 

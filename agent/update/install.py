@@ -24,7 +24,6 @@ from agent.config.settings import (
     strip_conf_line,
 )
 from agent.config.timing import BASE_TIMING_SETTINGS, timing_settings
-from agent.installer.description import CHECK_PROGRAM_NAME, INSTALLER_NAME
 from agent.protocol.state_store import load_state
 from agent.service.loaded_units import LOADED_UNITS
 from agent.service.query import refresh_service_status
@@ -45,6 +44,7 @@ from agent.util.files import hash_file, read_optional_text, write_atomic
 from agent.util.http_types import RequestError
 from agent.util.paths import Paths
 from agent.util.systemctl import run_systemd_command
+from agent.version.install.description import CHECK_PROGRAM_NAME, INSTALLER_NAME
 
 # With a glob, systemctl skips chrony if it is not running.
 CHRONY_UNIT_GLOB = "chrony.servic[e]"

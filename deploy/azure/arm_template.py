@@ -29,8 +29,8 @@ from deploy.cluster.nodes_info import build_nodes_info
 from deploy.cluster.plan import Plan, assign_addresses
 from deploy.cluster.setup_files import SetupFiles, format_checksums
 from deploy.cluster.traffic_manager import ARM_TEMPLATE_SCHEMA
-from deploy.release.application import build_application_files
 from deploy.release.signing import compute_key_fingerprint
+from deploy.release.version_content import build_application_files
 
 TEMPLATE_PARAMETERS = {
     # The key has 64 digits, and may be followed by a line ending.

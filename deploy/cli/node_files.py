@@ -19,7 +19,6 @@ from deploy.cluster.plan import build_plan
 from deploy.cluster.settings import LOADER_CONF_SETTINGS, Settings, load_settings
 from deploy.operations.change.omitted_settings import guess_unknown_port, review_omitted_settings
 from deploy.operations.publish.user_data import open_cluster_for_node
-from deploy.release.application import build_application_files
 from deploy.release.edit import (
     RELEASE_CLUSTER_SETTINGS,
     build_agent,
@@ -29,6 +28,7 @@ from deploy.release.edit import (
 from deploy.release.key_evidence import depends_on_key
 from deploy.release.published_secrets import review_secrets
 from deploy.release.signing import RECOVER_HINT, format_allowed_signers, read_public_key
+from deploy.release.version_content import build_application_files
 from deploy.state_dir import StateDir, get_state_dir
 from deploy.status.judging.running_cluster import RunningCluster
 from deploy.util.files import is_writable, write_json

@@ -1,6 +1,6 @@
 """Reads and validates the files of the `secrets` setting.
 
-Their content travels only inside a release, encrypted (deploy/release/application_files.py). The
+Their content travels only inside a release, encrypted (deploy/release/version_encryption.py). The
 setup files, which every user on a node can read, get just a list of the names.
 """
 

@@ -13,8 +13,8 @@ from hashlib import sha256
 from json import detect_encoding
 from typing import Any
 
-from agent.installer.parts import PART_BYTES
 from agent.util.files import EXECUTABLE_PREFIXES
+from agent.version.download.parts import PART_BYTES
 from deploy import CommandError
 from deploy.util.files import expand_user_path
 from deploy.util.spooled_files import SpooledFiles

@@ -5,7 +5,6 @@ from pathlib import Path
 
 from agent.config.release import Release
 from deploy import CommandError
-from deploy.release.application_files import decrypt_checksums
 from deploy.release.edit import WEBHOOK_URL_PATTERN
 from deploy.release.publish import (
     MAX_SCANNED_GENERATIONS,
@@ -14,6 +13,7 @@ from deploy.release.publish import (
     read_unverified_release,
 )
 from deploy.release.signing import compute_key_fingerprint, decrypt_text
+from deploy.release.version_encryption import decrypt_checksums
 from deploy.util.files import read_text_file
 
 

@@ -8,7 +8,7 @@ from enum import Enum
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.installer.parts import PART_BYTES
+from agent.version.download.parts import PART_BYTES
 from deploy import CommandError
 from deploy.release.configuration_warnings import may_be_configuration
 from deploy.util.environment import quote_path

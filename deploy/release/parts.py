@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 
-from agent.installer.parts import PART_BYTES, format_part_name, get_whole_name, is_part
+from agent.version.download.parts import PART_BYTES, format_part_name, get_whole_name, is_part
 from deploy.util.spooled_files import SpooledFiles
 
 

@@ -7,8 +7,8 @@ from agent.config.release import Release
 from agent.config.timing import choose_default_cycle_seconds
 from deploy.cluster.omitted_settings import HIDDEN_WEBHOOK
 from deploy.cluster.settings import Settings
-from deploy.release.application_files import decrypt_secrets
 from deploy.release.edit import RELEASE_SETTINGS
+from deploy.release.version_encryption import decrypt_secrets
 
 
 def read_published_settings(

@@ -7,7 +7,7 @@ import unicodedata
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.installer.files import list_parent_directories
+from agent.version.install.own_files import list_parent_directories
 from deploy import CommandError
 from deploy.util.litter import is_litter
 

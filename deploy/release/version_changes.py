@@ -14,24 +14,24 @@ from typing import Any, NamedTuple
 
 from agent.config.installed_secrets import SECRET_NAMES_FILE
 from agent.config.release import Application, Release
-from agent.installer.description import (
+from agent.version.download.parts import PART_BYTES
+from agent.version.install.description import (
     CHECK_PROGRAM_NAME,
     DESCRIPTION_NAME,
     INSTALLER_NAME,
     LISTEN_PREFIX,
 )
-from agent.installer.parts import PART_BYTES
 from deploy.cluster.service import Service
-from deploy.release.application_files import (
+from deploy.release.directory_steps import is_below
+from deploy.release.parts import merge_digests_of_parts
+from deploy.release.publish import ReleaseSite
+from deploy.release.signing import ENCRYPTION_OVERHEAD_BYTES, run_openssl_enc
+from deploy.release.version_encryption import (
     decrypt_checksums,
     decrypt_secrets,
     get_application_file_path,
     parse_checksums,
 )
-from deploy.release.directory_steps import is_below
-from deploy.release.parts import merge_digests_of_parts
-from deploy.release.publish import ReleaseSite
-from deploy.release.signing import ENCRYPTION_OVERHEAD_BYTES, run_openssl_enc
 
 SERVICE_KEYS = ("packages", "units", "directories", "local_directories", "check", "silence_seconds")
 MAX_LISTED_FILES = 20

@@ -9,8 +9,8 @@ from functools import partial
 
 import pytest
 
-from agent.application.installation import SETUP_GRACE_SECONDS
 from agent.protocol.rollout import UNPROVEN_VERSION
+from agent.version.rollout.start_setup import SETUP_GRACE_SECONDS
 from deploy.release.signing import encrypt_text
 from tests.agent.support.world import kill_at_step
 from tests.agent.test_application_update import NEW, OLD, STEP, list_setup_starts

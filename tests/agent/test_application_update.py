@@ -9,15 +9,15 @@ from functools import cache, partial
 
 import pytest
 
-from agent.application.manifest import MAX_DECRYPTION_SECONDS
 from agent.config.timing import HEALTH_ROUND_GAP_SECONDS, derive_timing
-from agent.installer.description import EXIT_EXPLAINED, INSTALLER_NAME
 from agent.protocol.rollout import RolloutStep
 from agent.protocol.rollout_reason import CanaryProblem, SkippedNodes
 from agent.service.records import known_units
-from agent.setup.state import is_version_proven
 from agent.util.files import hash_file
 from agent.util.http_types import CommandTimeoutError
+from agent.version.install.description import EXIT_EXPLAINED, INSTALLER_NAME
+from agent.version.install.setup_state import is_version_proven
+from agent.version.rollout.file_list import MAX_DECRYPTION_SECONDS
 from deploy.release.signing import encrypt_text
 from deploy.status.explaining.hints import find_remedy
 from deploy.util.checkout import CHECKOUT_DIR

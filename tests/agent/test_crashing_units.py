@@ -9,8 +9,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.application.state import ApplicationState
-from agent.application.trial import detect_crashing_unit
 from agent.features import crashing_units
 from agent.protocol.local_status import ApplicationStatus
 from agent.protocol.rollout import UNPROVEN_VERSION, RolloutState, RolloutStep
@@ -18,6 +16,8 @@ from agent.service.evaluate import evaluate_service
 from agent.service.records import ServiceRecord
 from agent.service.status import UnsteadyUnit
 from agent.service.systemd import ACTIVE_ENTER, ACTIVE_TARGET, STOP_UNIT, Unit
+from agent.version.rollout.node_progress import ApplicationState
+from agent.version.rollout.version_trial import detect_crashing_unit
 from tests.agent.support.fake_systemd import write_program
 from tests.agent.support.node_warnings import read_warnings
 from tests.agent.test_application_update import adopt_application

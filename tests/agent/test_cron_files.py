@@ -4,8 +4,8 @@ import subprocess
 
 import pytest
 
-from agent.installer import cron, cron_daemon
 from agent.util.refusal import RefusalError
+from agent.version.install import cron, cron_daemon
 from tests.support.messages import assert_names
 
 PATH = "/etc/cron.d/billing"

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from agent.installer.cron import CRON_LAUNCHER
+from agent.version.install.cron import CRON_LAUNCHER
 from tests.agent.support.fake_systemd import write_program
 
 SYSTEMD_RUN = """

@@ -6,14 +6,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.application.state import ApplicationState
 from agent.config.settings import AgentSettings
-from agent.fitness.application_update import ApplicationUpdateFeature
 from agent.service.evaluate import evaluate_service
 from agent.service.forgotten_units import find_forgotten_units
 from agent.service.records import ServiceRecord
 from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT, STOP_UNIT, Unit
 from agent.util.paths import DROPPED_DROP_IN
+from agent.version.rollout.node_progress import ApplicationState
+from agent.version.rollout.rollout_feature import ApplicationUpdateFeature
 from tests.agent.support.patch_agent import patch_agent
 from tests.protocol.support.rollouts import ImmediateWorker
 from tests.support.messages import assert_names

@@ -35,10 +35,10 @@ def test_agent_runs_with_custom_feature_in_place_of_built_in_ones(world, tmp_pat
         shutil.copytree(CHECKOUT_DIR / directory, tmp_path / directory)
     program = tmp_path / "agent/loader.py"
     text = program.read_text()
-    features = re.findall(r"^from agent\.(features|fitness)\.(\w+) import (\w+)\n", text, re.M)
+    features = re.findall(r"^from (agent\.(?:features|fitness)\.[\w.]+) import (\w+)\n", text, re.M)
     assert len(features) > 3
-    for package, module, name in features:
-        (tmp_path / f"agent/{package}/{module}.py").unlink()
+    for module, name in features:
+        (tmp_path / f"{module.replace('.', '/')}.py").unlink()
         text, lines = re.subn(rf"^(from .* import |    ){name},?\n", "", text, flags=re.M)
         assert lines == 2
     (tmp_path / "agent/features/away.py").write_text(AWAY_FEATURE)
@@ -58,14 +58,16 @@ def test_agent_runs_with_custom_feature_in_place_of_built_in_ones(world, tmp_pat
 
 def test_every_feature_is_listed_in_the_loader():
     """A module that `loader.py` does not import is not bundled, so its feature would never run."""
-    sources = [*CHECKOUT_DIR.glob("agent/features/*.py"), *CHECKOUT_DIR.glob("agent/fitness/*.py")]
+    sources = CHECKOUT_DIR.glob("agent/**/*.py")
     pattern = r"^class (\w+)\((?:Feature|FitnessCheck|PeriodicCheck)\):"
     defined = {name for path in sources for name in re.findall(pattern, path.read_text(), re.M)}
     listed = {feature.__name__ for feature in FEATURES}
-    assert defined - {"PeriodicCheck"} == listed, "list each feature in FEATURES in agent/loader.py"
+    assert defined - {"FitnessCheck", "PeriodicCheck"} == listed, (
+        "list each feature in FEATURES in agent/loader.py"
+    )
 
 
-def test_only_features_in_fitness_package_can_demote_the_node():
-    fitness = "".join(path.read_text() for path in CHECKOUT_DIR.glob("agent/fitness/*.py"))
+def test_only_the_fitness_checks_and_the_rollout_can_demote_the_node():
     for feature in FEATURES:
-        assert issubclass(feature, FitnessCheck) == (f"class {feature.__name__}(" in fitness)
+        is_on_safety_path = feature.__module__.startswith(("agent.fitness.", "agent.version."))
+        assert issubclass(feature, FitnessCheck) == is_on_safety_path

@@ -6,12 +6,12 @@ import time
 
 import pytest
 
-from agent.application import manifest
 from agent.config.decryption import decrypt_bytes
 from agent.config.release import Application
 from agent.util.background import BackgroundTasks
 from agent.util.http_types import CommandTimeoutError
 from agent.util.paths import Paths
+from agent.version.rollout import file_list
 from deploy.release.signing import encrypt_text
 
 pytestmark = pytest.mark.slow
@@ -24,12 +24,12 @@ WAIT_SECONDS = 60
 @pytest.fixture
 def decrypter(tmp_path, monkeypatch):
     """Return a decrypter whose run has a minute left, and whose usual timeout is very short."""
-    monkeypatch.setattr(manifest, "COMMAND_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr(file_list, "COMMAND_TIMEOUT_SECONDS", 0.01)
     paths = Paths(str(tmp_path))
     paths.config_dir.mkdir(parents=True)
     paths.runtime_dir.mkdir(parents=True)
     paths.cluster_key.write_text("5e" * 32)
-    return manifest.ManifestDecrypter(paths, BackgroundTasks(), time.monotonic() + WAIT_SECONDS)
+    return file_list.ManifestDecrypter(paths, BackgroundTasks(), time.monotonic() + WAIT_SECONDS)
 
 
 @pytest.fixture

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from agent.installer.cron import convert_cron_file
 from agent.reporting.package_jobs import (
     PACKAGE_CRON_ADVICE,
     PACKAGE_TIMER_ADVICE,
     describe_package_jobs,
 )
 from agent.util.paths import Paths
+from agent.version.install.cron import convert_cron_file
 from tests.agent.support.node_warnings import read_warnings
 from tests.support.messages import assert_names
 

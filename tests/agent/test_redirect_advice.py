@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.installer.units import CHECK_TEXT_PATH
+from agent.version.install.units import CHECK_TEXT_PATH
 from tests.agent.support.fake_systemd import write_program
 from tests.support.http_server import Page, open_web_servers
 

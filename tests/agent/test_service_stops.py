@@ -10,8 +10,6 @@ from pathlib import Path
 import pytest
 
 from agent.config.release import parse_release
-from agent.installer.description import CHECK_UNIT
-from agent.installer.units import get_drop_in_path
 from agent.service.query import refresh_service_status
 from agent.service.records import read_service_record
 from agent.service.systemd import (
@@ -24,6 +22,8 @@ from agent.service.systemd import (
     sentinel_name,
 )
 from agent.update.release_client import describe_release_changes
+from agent.version.install.description import CHECK_UNIT
+from agent.version.install.units import get_drop_in_path
 from deploy.node_programs import hold_program
 from tests.agent.support.node_warnings import list_codes
 from tests.agent.support.patch_agent import agent_clock

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 import pytest
 import yaml
 
-from deploy.release.application_files import decrypt_secrets
+from deploy.release.version_encryption import decrypt_secrets
 from tests.azure.support.runner import GITHUB_TOKEN, NODES, Team
 from tests.docs.support.documents import CHECKOUT
 from tests.docs.support.workflow import STEPS, read_code_blocks

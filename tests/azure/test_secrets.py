@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from deploy.release.application_files import SECRETS_PATTERN, format_secrets
 from deploy.release.signing import decrypt_text
+from deploy.release.version_encryption import SECRETS_PATTERN, format_secrets
 from tests.azure.support.helpers import list_mutations
 from tests.azure.support.scenarios import write_file
 from tests.azure.support.templates import deploy_template, generate_template

@@ -17,9 +17,9 @@ from agent.config.settings import read_agent_settings
 from agent.update.release_client import ReleaseClient, sync_release
 from agent.util.paths import Paths
 from deploy.operations.change.apply_release import EXIT_NOT_APPLIED
-from deploy.release.application_files import decrypt_checksums, decrypt_secrets
 from deploy.release.edit import build_agent
 from deploy.release.signing import decrypt_text
+from deploy.release.version_encryption import decrypt_checksums, decrypt_secrets
 from tests.azure.support.released_commands import released
 from tests.support.messages import assert_names
 from tests.support.printed_lines import paste_printed_lines

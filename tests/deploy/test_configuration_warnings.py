@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from deploy.cli.plan import plan_command
 from deploy.cluster.settings import load_settings
 from deploy.operations.project.init import build_example_files, create_new_files
-from deploy.release.application import build_application_files
+from deploy.release.version_content import build_application_files
 from tests.deploy import test_application
 from tests.deploy.support import fake_cluster
 from tests.docs.support.documents import DOCS_DIR

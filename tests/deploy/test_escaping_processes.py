@@ -7,7 +7,7 @@ import pytest
 from agent.update.embedded_files import EMBEDDED_FILES
 from deploy import CommandError
 from deploy.cluster.settings import load_settings
-from deploy.release.application import build_application_files
+from deploy.release.version_content import build_application_files
 from tests.deploy import test_application, test_unit_warnings
 from tests.deploy.support import fake_cluster
 from tests.support.builds import write_tree

@@ -37,13 +37,14 @@ LAYERS = {
     "standalone programs": (
         "agent.data",
         "agent.disk",
-        "agent.installer",
         "agent.scripts",
-        "agent.setup",
+        "agent.version",
+        "agent.version.download",
+        "agent.version.install",
     ),
-    "agent updates": ("agent.update", "agent.application"),
+    "agent updates": ("agent.update", "agent.version.rollout"),
     "agent runtime": ("agent.runtime",),
-    "fitness checks": ("agent.fitness",),
+    "fitness checks": ("agent.fitness", "agent.version.rollout.rollout_feature"),
     # The safety path ends here, so it cannot depend on the next two layers.
     "reports": ("agent.reporting",),
     "optional features": ("agent.features",),

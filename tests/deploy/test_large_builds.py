@@ -24,7 +24,7 @@ from deploy.cluster.settings import load_settings
 from deploy.display.status import create_progress_display
 from deploy.display.upload import draw_upload_bar
 from deploy.release import service_files
-from deploy.release.application import build_application_files
+from deploy.release.version_content import build_application_files
 from deploy.util.checkout import DEFAULT_NODES_FILE
 from tests.deploy.support.user_data import make_user_data
 from tests.support.builds import LARGE_BYTES, write_tree

@@ -6,7 +6,7 @@ import pytest
 
 from deploy import CommandError
 from deploy.cluster.settings import load_settings
-from deploy.release.application import build_application_files
+from deploy.release.version_content import build_application_files
 from tests.deploy import test_application
 from tests.deploy.support import fake_cluster
 from tests.docs.support.migration_recipe import PART_DIR, read_build_id, read_script_with_identify

@@ -16,9 +16,9 @@ from deploy.node_programs import node_program
 from deploy.operations.keys.replace_key import NodeMilestone, require_working_quorum
 from deploy.operations.nodes.access import NodeAccess
 from deploy.operations.nodes.journals import format_entry, parse_entry
-from deploy.release.application_files import build_application, renew_salt
 from deploy.release.edit import build_next_release, reencrypt_release
 from deploy.release.signing import compute_key_fingerprint, write_key_file
+from deploy.release.version_encryption import build_application, renew_salt
 from tests.deploy.support.releases import FIRST_RELEASE, NODES
 from tests.support.messages import names, raises_naming
 

@@ -4,7 +4,7 @@ import pytest
 
 from deploy import CommandError
 from deploy.cluster.settings import load_settings
-from deploy.release.application import build_application_files
+from deploy.release.version_content import build_application_files
 from tests.support.builds import write_tree
 from tests.support.messages import raises_naming
 

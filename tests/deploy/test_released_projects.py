@@ -18,8 +18,8 @@ EXAMPLES = ("billing", "container", "mariadb", "postgresql", "sftp", "shop")
 PRINT_VERSIONS = """
 from pathlib import Path
 from deploy.cluster.settings import load_settings
-from deploy.release.application import build_application_files
-from deploy.release.application_files import build_application
+from deploy.release.version_content import build_application_files
+from deploy.release.version_encryption import build_application
 
 for config in sorted(Path.cwd().glob("*/cluster.toml")):
     settings = load_settings(config, {})
@@ -46,15 +46,15 @@ def test_changed_installer_makes_a_new_agent_and_only_a_revision_makes_a_new_ver
     version = run_python(CHECKOUT, tmp_path, "-c", PRINT_VERSIONS)
     assert version.startswith("shop ")
 
-    for name in ("installer", "check"):
-        with (upgraded / f"agent/installer/{name}.py").open("a") as file:
+    for name in ("installer", "service_check"):
+        with (upgraded / f"agent/version/install/{name}.py").open("a") as file:
             file.write(f"NEW_IN_{name.upper()} = 1\n")
     agent = run_python(upgraded, tmp_path, "-m", "deploy", "agent")
     assert "NEW_IN_INSTALLER" in agent
-    assert "NEW_IN_CHECK" in agent
+    assert "NEW_IN_SERVICE_CHECK" in agent
     assert run_python(upgraded, tmp_path, "-c", PRINT_VERSIONS) == version
 
-    source = upgraded / "agent/installer/description.py"
+    source = upgraded / "agent/version/install/description.py"
     source.write_text(replace_once(source.read_text(), "\nREVISION = ", "\nREVISION = 1 + "))
     assert run_python(upgraded, tmp_path, "-c", PRINT_VERSIONS) != version
 

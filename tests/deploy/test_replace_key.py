@@ -8,9 +8,9 @@ from agent.protocol.marker import compute_key_id
 from agent.util.paths import Paths
 from deploy.node_programs import node_program
 from deploy.operations.nodes.access import NodeAccess
-from deploy.release.application_files import decrypt_secrets
 from deploy.release.edit import WEBHOOK_URL_PATTERN
 from deploy.release.signing import decrypt_text, write_key_file
+from deploy.release.version_encryption import decrypt_secrets
 from tests.deploy import test_application
 from tests.deploy.support import fake_cluster
 from tests.deploy.support.fake_nodes import NODES

@@ -8,10 +8,10 @@ import zipfile
 import pytest
 import yaml
 
-from agent.installer.description import DESCRIPTION_NAME, INSTALLER_NAME
+from agent.version.install.description import DESCRIPTION_NAME, INSTALLER_NAME
 from deploy.cluster.settings import load_settings
 from deploy.cluster.setup_files import FILE_NAME_PATTERN, format_checksums
-from deploy.release.application import build_application_files
+from deploy.release.version_content import build_application_files
 from tests.deploy import test_application
 from tests.deploy.support import fake_cluster
 from tests.deploy.support.user_data import make_user_data

@@ -2,10 +2,10 @@
 
 import pytest
 
-from agent.application.failed_setup import FailedSetup
 from agent.data.unlisted import UnlistedData, UnlistedPlace, format_lines_to_paste
 from agent.features.unlisted_data import describe_unlisted_data
 from agent.util.reason import Reason
+from agent.version.rollout.failed_setup import FailedSetup
 from deploy.operations.change import rollout_progress
 from deploy.status.explaining.sharing_steps import explain_stranded_data
 from deploy.status.judging.cluster_view import fetch_cluster_view

@@ -9,7 +9,7 @@ import subprocess
 
 import pytest
 
-from agent.installer.units import BUILD_ID_PATH
+from agent.version.install.units import BUILD_ID_PATH
 from tests.docs.support.examples import find_unit_errors
 from tests.docs.support.migration_recipe import PART_DIR
 from tests.support.builds import write_tree

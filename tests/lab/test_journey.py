@@ -141,8 +141,8 @@ def upgrade_to_changed_installer(journey):
 
     roots = list(map(journey.lab.get_root, journey.lab.nodes))
     before = read_installations()
-    for name in ("installer", "check"):
-        with (journey.current / f"agent/installer/{name}.py").open("a") as file:
+    for name in ("installer", "service_check"):
+        with (journey.current / f"agent/version/install/{name}.py").open("a") as file:
             file.write(f"NEW_IN_{name.upper()} = 1\n")
     upgrade(journey)
     assert read_installations() == before, "the service was installed again"

@@ -103,7 +103,7 @@ class Rollout:
 
     def publish_new_agent(self):
         """Publish a changed agent with the same application files."""
-        self.edit(self.checkout / "agent/rules/application_rollout.py", "3600.0", "3601.0")
+        self.edit(self.checkout / "agent/rules/version_rollout.py", "3600.0", "3601.0")
         self.publish()
 
     def has_failed(self, version):

@@ -13,9 +13,9 @@ import pytest
 
 from deploy.lab import LOAD_BALANCER_IP
 from deploy.lab.cloud_services import LAB_SITE_DIR
-from deploy.release.application_files import SECRETS_PATTERN
 from deploy.release.edit import WEBHOOK_URL_PATTERN
 from deploy.release.signing import decrypt_text
+from deploy.release.version_encryption import SECRETS_PATTERN
 from tests.lab.support.cluster import run_cli
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.operators import (

@@ -10,12 +10,12 @@ import os
 import sys
 from pathlib import Path
 
-from agent.installer.description import DESCRIPTION_NAME, NodeService
-from agent.installer.installer import replace_operator_files
-from agent.installer.room import validate_room_for_files
-from agent.installer.sources import delete_working_copies, read_operator_files
-from agent.setup.downloads import prepare_work_dir
-from agent.setup.state import SetupPaths
+from agent.version.download.fetch_files import prepare_work_dir
+from agent.version.install.description import DESCRIPTION_NAME, NodeService
+from agent.version.install.installer import replace_operator_files
+from agent.version.install.room import validate_room_for_files
+from agent.version.install.setup_state import SetupPaths
+from agent.version.install.sources import delete_working_copies, read_operator_files
 
 
 def install_operator_files(root):

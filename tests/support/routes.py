@@ -20,14 +20,14 @@ import requests
 import yaml
 
 from agent import __version__
-from agent.application.installation import schedule_removal_of_old_files
 from agent.config.keys import read_keys
 from agent.config.release import load_current_release
 from agent.protocol.marker import compute_key_id
 from agent.update.release_client import read_last_release_check, sync_release
 from agent.util.paths import Paths
-from deploy.release.application_files import decrypt_checksums, decrypt_secrets
+from agent.version.rollout.start_setup import schedule_removal_of_old_files
 from deploy.release.edit import build_agent
+from deploy.release.version_encryption import decrypt_checksums, decrypt_secrets
 from tests.docs.support.documents import CHECKOUT, read_document
 from tests.support.fake_status import make_status_page
 from tests.support.forked_commands import CLIENT_COMMAND, start_fork_server

@@ -1,8 +1,8 @@
 """Two values for every setting, and what a user expects of a setting that the nodes get."""
 
-from deploy.release.application_files import decrypt_checksums, decrypt_secrets, parse_checksums
 from deploy.release.edit import WEBHOOK_URL_PATTERN
 from deploy.release.signing import decrypt_text
+from deploy.release.version_encryption import decrypt_checksums, decrypt_secrets, parse_checksums
 
 GROUPS = "/subscriptions/11111111-2222-3333-4444-555555555555/resourceGroups"
 SUBNETS = f"{GROUPS}/networks/providers/Microsoft.Network/virtualNetworks/hub/subnets"

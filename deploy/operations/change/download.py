@@ -2,7 +2,7 @@
 
 lazy import requests
 
-from agent.installer.parts import PART_BYTES
+from agent.version.download.parts import PART_BYTES
 from deploy.release.signing import ENCRYPTION_OVERHEAD_BYTES
 
 

@@ -3,7 +3,7 @@
 import time
 from dataclasses import dataclass
 
-from agent.rules.application_rollout import ROLLOUT_RETRY_SECONDS
+from agent.rules.version_rollout import ROLLOUT_RETRY_SECONDS
 from deploy.status.explaining.hints import format_hint, format_name_list
 from deploy.status.explaining.unlisted_places import explain_refused_version
 from deploy.status.judging.cluster_view import ClusterView, compute_settling_seconds

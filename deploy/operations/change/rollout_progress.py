@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from agent.config.release import Release
 from agent.config.settings import DEFAULT_PLANNED_STOP_SECONDS
-from agent.rules.application_rollout import ROLLOUT_ABSENCE_TIMEOUT_SECONDS
+from agent.rules.version_rollout import ROLLOUT_ABSENCE_TIMEOUT_SECONDS
 from agent.util.reason import remove_durations
 from deploy.lab import LAB_STATE_DIR
 from deploy.operations.change.apply_release import (

@@ -28,11 +28,6 @@ from deploy.operations.change.release_site import open_release_site
 from deploy.operations.change.signing_key import read_key_setting, resolve_signing_key
 from deploy.operations.nodes.access import NodeAccess, call_nodes, validate_majority
 from deploy.publishing import ReleaseChange
-from deploy.release.application_files import (
-    decrypt_checksums,
-    get_application_file_path,
-    parse_checksums,
-)
 from deploy.release.edit import (
     AGENT_FILE_NAME,
     add_signer,
@@ -64,6 +59,11 @@ from deploy.release.signing import (
     write_key_file,
 )
 from deploy.release.site_directories import find_copies
+from deploy.release.version_encryption import (
+    decrypt_checksums,
+    get_application_file_path,
+    parse_checksums,
+)
 from deploy.state_dir import CACHED_RELEASE_FILE, StateDir
 from deploy.status.judging.refused_release import Refusal, find_refusal
 from deploy.status.judging.running_cluster import fetch_known_nodes

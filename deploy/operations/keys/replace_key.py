@@ -36,10 +36,10 @@ from deploy.operations.nodes.access import (
     validate_majority,
 )
 from deploy.publishing import ReleaseChange
-from deploy.release.application_files import encrypt_application_files, renew_salt
 from deploy.release.edit import drop_expired_directives, reencrypt_release, validate_may_sign
 from deploy.release.publish import ReleaseSite, download_application_files
 from deploy.release.signing import compute_key_fingerprint, write_key_file
+from deploy.release.version_encryption import encrypt_application_files, renew_salt
 from deploy.state_dir import StateDir
 from deploy.status.judging.refused_release import validate_release_not_refused
 from deploy.status.judging.running_cluster import RunningCluster

@@ -1,12 +1,12 @@
 """Refuse a large build that the lab's share of this computer's memory cannot hold."""
 
-from agent.installer.parts import PART_BYTES
+from agent.version.download.parts import PART_BYTES
 from deploy import CommandError
 from deploy.cluster.setup_files import SetupFiles, format_checksums
 from deploy.lab import LAB_STATE_DIR
 from deploy.lab.cloud_services import LAB_SITE_DIR
-from deploy.release.application_files import decrypt_checksums, get_application_file_path
 from deploy.release.publish import load_cached_release
+from deploy.release.version_encryption import decrypt_checksums, get_application_file_path
 from deploy.state_dir import StateDir
 from deploy.status.explaining.lab_memory import describe_memory_shortage, measure_free_lab_bytes
 

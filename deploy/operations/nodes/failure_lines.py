@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 from itertools import chain, filterfalse, zip_longest
 from threading import Thread
 
-from agent.installer.description import CHECK_UNIT
+from agent.version.install.description import CHECK_UNIT
 from deploy import CommandError
 from deploy.display.error_lines import ErrorLine
 from deploy.operations.nodes.access import NodeAccess

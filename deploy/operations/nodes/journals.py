@@ -20,8 +20,8 @@ from typing import IO, NamedTuple
 import click
 
 from agent.disk.failed_writes import explain_failed_writes
-from agent.installer.description import CHECK_UNIT
 from agent.service.systemd import DISK_UNIT
+from agent.version.install.description import CHECK_UNIT
 from deploy import CommandError
 from deploy.node_programs import node_program
 from deploy.operations.nodes.access import (

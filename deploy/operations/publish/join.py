@@ -27,9 +27,9 @@ from deploy.display.plan import describe_required_disk
 from deploy.operations.change.apply_release import OperatorSession
 from deploy.operations.publish.to_cluster import PublishOptions, load_validated_settings
 from deploy.operations.publish.to_directory import publish_to_directory
-from deploy.release.application import build_application_files
 from deploy.release.edit import validate_key_is_current
 from deploy.release.publish import DirectorySite, load_cached_release
+from deploy.release.version_content import build_application_files
 from deploy.state_dir import StateDir, get_state_dir
 from deploy.util.checkout import CHECKOUT_DIR
 from deploy.util.environment import quote_path

@@ -6,10 +6,10 @@ They are shown as the nodes word them, so a new warning or reason needs no code 
 import shlex
 from collections.abc import Iterator, Sequence
 
-from agent.installer.description import CHECK_UNIT
 from agent.service.failures import WORKER_ADVICE, describe_crashes
 from agent.service.systemd import DISK_UNIT
 from agent.util.node_warning import NodeWarning
+from agent.version.install.description import CHECK_UNIT
 from deploy.status.explaining.failed_migration import find_rollout_remedy
 from deploy.status.explaining.hints import (
     READ_LOGS,

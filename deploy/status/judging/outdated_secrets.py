@@ -7,13 +7,13 @@ from pathlib import Path
 from agent.config.release import Release
 from deploy import CommandError
 from deploy.cluster.secret_files import SecretFiles, read_present_secrets
-from deploy.release.application_files import decrypt_secrets
 from deploy.release.publish import (
     MAX_SCANNED_GENERATIONS,
     ReleaseSite,
     get_release_path,
     read_unverified_release,
 )
+from deploy.release.version_encryption import decrypt_secrets
 from deploy.state_dir import StateDir
 from deploy.status.judging.running_cluster import RunningCluster
 from deploy.status.judging.version_state import has_version_failed

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from agent.disk.listed_places import is_inside_any
 from agent.disk.shared_directory import MountedDirectory, Ownership
-from agent.installer.accounts import derive_id
-from agent.installer.units import UNIT_DIR
+from agent.version.install.accounts import derive_id
+from agent.version.install.units import UNIT_DIR
 from deploy import CommandError
 from deploy.release.directory_steps import format_node_command, format_steps
 from deploy.release.unit_syntax import list_setting_values

@@ -7,12 +7,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.installer.description import INSTALLER_NAME
-from agent.setup import credentials, downloads
-from agent.setup.state import SetupError, SetupPaths
 from agent.util.json_codec import to_json
+from agent.version.download import fetch_files, store_secrets
+from agent.version.install.description import INSTALLER_NAME
+from agent.version.install.setup_state import SetupError, SetupPaths
 from deploy.cluster.setup_files import format_checksums
-from deploy.release.application_files import build_application, encrypt_application_files
+from deploy.release.version_encryption import build_application, encrypt_application_files
 from tests.support.builds import write_tree
 from tests.support.http_server import Page, open_web_servers
 from tests.support.messages import assert_names
@@ -44,12 +44,12 @@ def boot(tmp_path, monkeypatch):
                 write_tree(paths.releases_dir, {"1/release.json": release})
 
         clock = SimpleNamespace(sleep=skip_pause, monotonic=lambda: sum(pauses))
-        for module in (credentials, downloads):
+        for module in (store_secrets, fetch_files):
             monkeypatch.setattr(module, "time", clock)
         with open_web_servers() as web:
             site = web.site("127.0.0.1")
             site.pages |= {f"/{name}": Page(content) for name, content in files.items()}
-            downloads.prepare_work_dir(paths, f"{site.url}/bootstrap")
+            fetch_files.prepare_work_dir(paths, f"{site.url}/bootstrap")
         return (paths.work_dir / INSTALLER_NAME).read_bytes()
 
     return download
@@ -65,7 +65,7 @@ def test_new_vm_reports_no_failure_while_it_awaits_a_release(boot):
     [(math.inf, SETUP, "no release"), (0, {INSTALLER_NAME: b"newer"}, "custom data")],
 )
 def test_last_error_names_the_cause(boot, monkeypatch, capfd, *, delay_seconds, published, cause):
-    monkeypatch.setattr(downloads, "DOWNLOAD_PAUSES_SECONDS", ())
+    monkeypatch.setattr(fetch_files, "DOWNLOAD_PAUSES_SECONDS", ())
     with pytest.raises(SetupError, match=rf"^fetching {INSTALLER_NAME} failed \(exit code 1\)$"):
         boot(delay_seconds, published=published)
     last_line = capfd.readouterr().out.splitlines()[-1]

@@ -2,8 +2,8 @@
 
 import pytest
 
-from agent.installer import installer
 from agent.util.refusal import RefusalError, format_refusal
+from agent.version.install import installer
 from tests.support.journal import parse_unit_output
 
 

@@ -10,11 +10,16 @@ from types import SimpleNamespace
 import pytest
 
 from agent.features.waived_refusals import WaivedRefusalsFeature
-from agent.installer.description import DESCRIPTION_NAME, EXIT_EXPLAINED, INSTALLER_NAME, REVISION
-from agent.installer.units import CHECK_PROGRAM_PATH, CHECK_TEXT_PATH, get_drop_in_path
 from agent.util.paths import Paths
-from deploy.release.application import INSTALLER_STUB
+from agent.version.install.description import (
+    DESCRIPTION_NAME,
+    EXIT_EXPLAINED,
+    INSTALLER_NAME,
+    REVISION,
+)
+from agent.version.install.units import CHECK_PROGRAM_PATH, CHECK_TEXT_PATH, get_drop_in_path
 from deploy.release.edit import build_agent
+from deploy.release.version_content import INSTALLER_STUB
 from tests.agent.support.disk_nodes import boot_disk_nodes
 from tests.agent.support.installer_node import InstallerNode
 from tests.support.released import RELEASES, extract_release

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from agent.installer.accounts import (
+from agent.version.install.accounts import (
     DERIVED_IDS,
     Accounts,
     align_account_ids,
@@ -17,7 +17,7 @@ from agent.installer.accounts import (
     read_account_ids,
     record_new_accounts,
 )
-from agent.installer.renumber import ACL_ENTRY, GROUP, USER, apply_pending_id_changes
+from agent.version.install.renumber import ACL_ENTRY, GROUP, USER, apply_pending_id_changes
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.support.messages import raises_refusal
 
@@ -28,7 +28,7 @@ NO_DISK_IDS = {USER: {}, GROUP: {}}
 NET_BIND_SERVICE = struct.pack("<5I", 0x02000001, 1 << 10, 0, 0, 0)
 KILL_AT_STEP_SCRIPT = f"""
 import os, pathlib, sys
-from agent.installer.accounts import align_account_ids
+from agent.version.install.accounts import align_account_ids
 steps_left = int(sys.argv[2])
 def count_step(event, arguments):
     global steps_left

@@ -11,12 +11,12 @@ import pytest
 
 from agent.features.changed_installation import find_restore_command, list_edited_files
 from agent.features.hidden_files import is_change_in_effect
-from agent.installer import installed_paths
-from agent.installer.files import install_files, uninstall_all_files_except
-from agent.setup.hidden_changes import HiddenChange, read_file_state
 from agent.util.paths import Paths
+from agent.version.install import installed_paths
+from agent.version.install.hidden_changes import HiddenChange, read_file_state
+from agent.version.install.own_files import install_files, uninstall_all_files_except
 from deploy.cluster.settings import load_settings
-from deploy.release.application import build_application_files
+from deploy.release.version_content import build_application_files
 from tests.support.builds import LARGE_BYTES, describe_tree, write_tree
 from tests.support.installation import install_operator_files
 from tests.support.messages import raises_refusal
@@ -185,7 +185,7 @@ def test_link_finds_its_target_from_a_directory_that_the_operator_has_moved(node
 
 
 def test_existing_tree_is_backed_up_and_comes_back(tmp_path, monkeypatch):
-    monkeypatch.setattr("agent.installer.files.BACKUPS_PER_COMMAND", 2)
+    monkeypatch.setattr("agent.version.install.own_files.BACKUPS_PER_COMMAND", 2)
     write_tree(tmp_path / "opt", {f"lib {number % 2}/-{number}": "theirs" for number in range(5)})
     before = describe_tree(tmp_path / "opt")
     install_files(tmp_path, {f"/opt/{name}": b"ours" for name in before})

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.installer.check import is_loopback_address
 from agent.service.failures import read_check_failure
 from agent.service.systemd import SERVICE_CHECK_UNIT, Unit
 from agent.util.paths import Paths
+from agent.version.install.service_check import is_loopback_address
 from deploy.operations.nodes.journals import is_consequence
 from tests.agent.support.installer_node import unpack_service_programs
 from tests.support.journal import parse_unit_output

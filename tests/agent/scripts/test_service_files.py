@@ -5,12 +5,16 @@ import subprocess
 
 import pytest
 
-from agent.installer.files import (
+from agent.version.install.debian_packages import (
+    APT_VARIABLES,
+    START_POLICY_PATH,
+    forbid_service_starts,
+)
+from agent.version.install.own_files import (
     install_files,
     uninstall_all_files_except,
     validate_versioned_paths,
 )
-from agent.installer.packages import APT_VARIABLES, START_POLICY_PATH, forbid_service_starts
 from tests.support.messages import raises_refusal
 
 CONFIG = "/etc/shop/shop.conf"

@@ -7,12 +7,12 @@ import random
 
 import pytest
 
-from agent.application.setup_result import find_setup_problem
-from agent.installer.accounts import ACCOUNTS_STATE_FILE, snapshot_accounts
-from agent.installer.description import EXIT_EXPLAINED, INSTALLER_NAME
-from agent.installer.state_files import load_state_file
-from agent.installer.units import get_drop_in_path
 from agent.util.paths import Paths
+from agent.version.install.accounts import ACCOUNTS_STATE_FILE, snapshot_accounts
+from agent.version.install.description import EXIT_EXPLAINED, INSTALLER_NAME
+from agent.version.install.state_files import load_state_file
+from agent.version.install.units import get_drop_in_path
+from agent.version.rollout.setup_result import find_setup_problem
 from tests.agent.support.disk_nodes import boot_disk_nodes
 from tests.agent.support.installer_node import FAKE_SYSTEMCTL, InstallerNode
 from tests.support.builds import LARGE_BYTES, write_tree

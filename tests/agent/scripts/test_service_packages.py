@@ -5,15 +5,15 @@ import sys
 
 import pytest
 
-from agent.installer import packages
-from agent.installer.boot_links import list_boot_links
-from agent.installer.state_files import load_state_file
+from agent.version.install import debian_packages
+from agent.version.install.boot_links import list_boot_links
+from agent.version.install.state_files import load_state_file
 from tests.support.messages import raises_refusal
 
 WANTS = "etc/systemd/system/multi-user.target.wants"
 OTHER_INSTALLER = f"""
 import fcntl, os, time
-lock = open("{packages.APT_LOCK_PATH}", "w")
+lock = open("{debian_packages.APT_LOCK_PATH}", "w")
 fcntl.lockf(lock, fcntl.LOCK_EX)
 open("busy", "w").close()
 print(flush=True)
@@ -56,7 +56,7 @@ def start_other_installer(root):
 @pytest.mark.slow
 def test_servers_and_accounts_of_another_installation_are_left_alone(root):
     with start_other_installer(root):
-        packages.install_packages(root, ["shop-server"])
+        debian_packages.install_packages(root, ["shop-server"])
     assert list_boot_links(root) == {f"{WANTS}/exporter.service"}
     assert load_state_file(root, "accounts.json")["user"]["created"] == ["shop"]
     disabled = [path.name for path in (root / "etc/bootstrap/installer/disabled").iterdir()]
@@ -64,15 +64,15 @@ def test_servers_and_accounts_of_another_installation_are_left_alone(root):
 
 
 def test_needrestart_restarts_nothing_during_the_installation(root):
-    packages.install_packages(root, ["shop-server"])
+    debian_packages.install_packages(root, ["shop-server"])
     assert (root / "needrestart").read_text() == "1\n"
 
 
 def test_wait_for_another_installation_is_bounded(root, monkeypatch):
-    monkeypatch.setattr(packages, "APT_LOCK_TIMEOUT_SECONDS", 0)
+    monkeypatch.setattr(debian_packages, "APT_LOCK_TIMEOUT_SECONDS", 0)
     with start_other_installer(root) as process:
         try:
-            with raises_refusal("apt_locked"), packages.hold_apt_lock(root):
+            with raises_refusal("apt_locked"), debian_packages.hold_apt_lock(root):
                 pass
         finally:
             process.kill()
@@ -89,6 +89,6 @@ def test_package_that_apt_refuses_is_told_from_one_in_its_way(root, simulation, 
     (root / "bin/apt-get").write_text(
         f'#!/bin/sh\ncase "$*" in *--no-remove*) exit 100 ;; *--simulate*) {simulation} ;; esac\n'
     )
-    error = packages.explain_apt_failure(["ntpsec"], has_update_succeeded=True)
+    error = debian_packages.explain_apt_failure(["ntpsec"], has_update_succeeded=True)
     assert error.code == code
     assert name in str(error)

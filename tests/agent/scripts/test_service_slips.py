@@ -2,8 +2,8 @@
 
 import pytest
 
-from agent.installer.boot_links import keep_new_servers_disabled, list_boot_links
-from agent.installer.nginx import find_nginx_file_with_port_80
+from agent.version.install.boot_links import keep_new_servers_disabled, list_boot_links
+from agent.version.install.nginx import find_nginx_file_with_port_80
 
 WANTS = "etc/systemd/system/multi-user.target.wants"
 

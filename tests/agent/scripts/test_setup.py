@@ -15,11 +15,11 @@ from typing import NamedTuple
 import pytest
 import yaml
 
-from agent.application.setup_result import find_setup_problem
 from agent.disk.listed_places import CONFINEMENT_DROP_IN, UNCONFINED_UNITS_PATH
 from agent.update.render_files import render_node_files
 from agent.util.paths import Paths
 from agent.util.refusal import parse_refusal
+from agent.version.rollout.setup_result import find_setup_problem
 from deploy import CommandError
 from deploy.cluster.setup_files import format_checksums, read_setup_files
 from deploy.operations.nodes.journals import find_errors

@@ -5,9 +5,9 @@ tests/lab/test_jobs_of_versions.py has the real cron, crontab and dpkg.
 
 import pytest
 
-from agent.application.setup_result import find_setup_problem
-from agent.setup.cron_jobs import list_warned_cron_files
 from agent.util.paths import Paths
+from agent.version.install.cron_jobs import list_warned_cron_files
+from agent.version.rollout.setup_result import find_setup_problem
 from tests.agent.scripts.test_setup import Node
 from tests.agent.support.fake_systemd import write_program
 from tests.support.http_server import open_web_servers

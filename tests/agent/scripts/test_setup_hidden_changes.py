@@ -9,10 +9,14 @@ import subprocess
 import pytest
 
 from agent.features.hidden_files import find_hidden_files
-from agent.installer.placeholders import create_placeholder_directories
-from agent.setup import snapshots
-from agent.setup.hidden_changes import HIDDEN_CHANGES_FILE, HiddenChange, save_hidden_changes
-from agent.setup.state import SetupPaths
+from agent.version.install import snapshots
+from agent.version.install.hidden_changes import (
+    HIDDEN_CHANGES_FILE,
+    HiddenChange,
+    save_hidden_changes,
+)
+from agent.version.install.placeholders import create_placeholder_directories
+from agent.version.install.setup_state import SetupPaths
 from tests.agent.scripts.test_setup import Node
 from tests.agent.test_apache_restart import run_until_warning_changes
 from tests.support.http_server import open_web_servers

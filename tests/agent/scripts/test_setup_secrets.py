@@ -9,7 +9,7 @@ import pytest
 from agent.config.installed_secrets import SECRET_NAMES_FILE
 from agent.util.json_codec import to_json
 from agent.util.refusal import parse_refusal
-from deploy.release.application_files import build_application
+from deploy.release.version_encryption import build_application
 from tests.agent.scripts.test_setup import Node
 from tests.support.http_server import open_web_servers
 from tests.support.messages import assert_names

@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from agent.application.installation import read_refused_places
-from agent.installer.description import EXIT_EXPLAINED, INSTALLER_NAME
 from agent.util.paths import Paths
+from agent.version.install.description import EXIT_EXPLAINED, INSTALLER_NAME
+from agent.version.rollout.start_setup import read_refused_places
 from tests.agent.support.disk_nodes import boot_disk_nodes
 from tests.agent.support.installer_node import InstallerNode
 

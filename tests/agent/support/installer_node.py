@@ -9,12 +9,12 @@ import sys
 import tempfile
 from pathlib import Path
 
-from agent.installer.description import EXIT_EXPLAINED, INSTALLER_NAME
 from agent.util.refusal import parse_refusal
+from agent.version.install.description import EXIT_EXPLAINED, INSTALLER_NAME
 from deploy.cluster.settings import load_settings
 from deploy.cluster.setup_files import format_checksums
-from deploy.release.application import build_application_files
 from deploy.release.edit import build_agent
+from deploy.release.version_content import build_application_files
 
 USER_IDS = {"shop": 701, "redis": 702, "mysql": 703}
 # `show` prints the properties of a unit file, or of the file that an alias links to. As with

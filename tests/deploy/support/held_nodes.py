@@ -11,12 +11,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.application.failed_setup import FailedSetup
 from agent.config.release import Application
 from agent.config.service_stop import ServiceStop, read_service_stop
 from agent.protocol.rollout import APPLICATION_TRIAL_SECONDS
 from agent.util.json_codec import to_json
 from agent.util.reason import Reason
+from agent.version.rollout.failed_setup import FailedSetup
 from deploy.operations.change import rollout_progress
 from deploy.operations.change.apply_release import ClusterSession, publish_change
 from deploy.operations.nodes.access import NodeAccess, NodeAccessError

@@ -2,7 +2,7 @@
 
 import json
 
-from agent.installer.description import DESCRIPTION_NAME
+from agent.version.install.description import DESCRIPTION_NAME
 from tests.docs.support.documents import DOCS_DIR
 from tests.support.released import RELEASES, read_released_file
 

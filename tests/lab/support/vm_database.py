@@ -11,7 +11,11 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.installer.packages import APT_INSTALL_COMMAND, APT_VARIABLES, forbid_service_starts
+from agent.version.install.debian_packages import (
+    APT_INSTALL_COMMAND,
+    APT_VARIABLES,
+    forbid_service_starts,
+)
 from deploy.lab import LAB_CACHE_DIR, LOAD_BALANCER_IP, packages, rootfs
 from deploy.lab.process import run_checked
 from deploy.lab.variants import vm_image

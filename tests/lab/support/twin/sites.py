@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from contextlib import suppress
 from pathlib import Path
 
-from agent.installer.units import UNIT_DIR
+from agent.version.install.units import UNIT_DIR
 from deploy import CommandError
 from deploy.cluster.settings import load_settings
 from deploy.lab import LAB_STATE_DIR, container, network, node, packages, rootfs

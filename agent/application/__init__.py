@@ -1,1 +1,0 @@
-"""The parts of the feature that updates the operator's application (application_update.py)."""

@@ -1,0 +1,1 @@
+"""Brings a version of the operator's service onto this node."""

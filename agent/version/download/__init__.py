@@ -1,0 +1,1 @@
+"""Fetches and decrypts the files and the secrets of a version."""

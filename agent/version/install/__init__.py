@@ -1,0 +1,1 @@
+"""Installs a version: `setup.py` runs its setup script, or `installer.py` for a `[service]`."""

@@ -1,0 +1,1 @@
+"""Carries out this node's steps of a rollout, and judges the trial of a new version."""
