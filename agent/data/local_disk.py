@@ -9,8 +9,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
+from agent.data.listed_places import HOME_CACHES, PLACES_WITHOUT_ENTRY
 from agent.data.mount_table import list_foreign_mounts, read_mount_table
-from agent.disk.listed_places import HOME_CACHES, PLACES_WITHOUT_ENTRY
 
 STATE_PARENTS = ("/var/lib/private", "/var/lib", "/var/spool")
 """Each directory in one of these holds the state of one program."""

@@ -12,8 +12,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from agent.data.listed_places import list_places_without_entry
 from agent.data.mount_table import LOCAL_FILE_SYSTEMS
-from agent.disk.listed_places import list_places_without_entry
 from agent.service.membership import Tie, is_in_operator_directory, query_members
 from agent.service.records import linked_units, read_shipped_units
 from agent.service.systemd import Unit

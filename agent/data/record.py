@@ -6,14 +6,14 @@ from collections.abc import Collection
 from pathlib import Path, PurePosixPath
 from typing import Annotated, NamedTuple
 
+from agent.data.listed_places import is_inside_any, list_places_without_entry
 from agent.data.local_disk import LocalDisk
 from agent.data.profile import GENERIC_USER_IDS, read_installed_description, read_installed_files
 from agent.data.root_files import OPERATOR_TREES
 from agent.data.scope import describe_lists, list_node_directories, read_start_of_use
 from agent.data.search import MAX_UNLISTED_PLACES
 from agent.data.unlisted import GUESSED, UnlistedData, UnlistedPlace, select_outermost_places
-from agent.disk.directories_conf import read_directories_conf
-from agent.disk.listed_places import is_inside_any, list_places_without_entry
+from agent.directories.conf import read_directories_conf
 from agent.util.files import read_optional_text
 
 DATA_SEARCH_SECONDS = 10

@@ -11,10 +11,10 @@ from agent.data.activity import is_ordinary_log
 from agent.data.local_disk import SCRATCH_NAME_PATTERN, STATE_PARENTS, LocalDisk, list_ancestors
 from agent.data.profile import GENERIC_USER_IDS, ServiceProfile, read_installed_files
 from agent.data.unlisted import UnlistedData
-from agent.disk.directories_conf import read_directories_conf
-from agent.disk.layout import find_path_problem
-from agent.disk.login_paths import find_hidden_login_path
-from agent.disk.path_rules import DOCUMENT_ROOT, PLACEHOLDER_SUFFIXES
+from agent.directories.conf import read_directories_conf
+from agent.directories.layout import find_path_problem
+from agent.directories.login_paths import find_hidden_login_path
+from agent.directories.path_rules import DOCUMENT_ROOT, PLACEHOLDER_SUFFIXES
 
 PROGRAM_PARENTS = (*STATE_PARENTS, "/srv")
 """A directory in one of these is listed as a whole."""

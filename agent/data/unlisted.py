@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import PurePosixPath
 from typing import Annotated, NamedTuple
 
-from agent.disk.listed_places import EVERYWHERE, is_inside_any
+from agent.data.listed_places import EVERYWHERE, is_inside_any
 
 GUESSED = "guessed"
 EVIDENCE_TEXTS = {

@@ -9,8 +9,8 @@ import tempfile
 import time
 from pathlib import Path
 
+from agent.directories.path_rules import MOUNT_POINT
 from agent.disk.filesystem import run_disk_command
-from agent.disk.path_rules import MOUNT_POINT
 from agent.disk.reservation import DiskError
 
 # In the lab's containers, a directory that all nodes share replaces the device.

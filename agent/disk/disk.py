@@ -21,6 +21,36 @@ from collections.abc import Callable
 from fcntl import ioctl
 from pathlib import Path
 
+from agent.directories.bind_mounts import learn_directories_from_shared_disk, mount_directories
+from agent.directories.conf import read_directories_conf
+from agent.directories.conf_writer import reload_systemd
+from agent.directories.empty_tmpfs import reveal_all_local_copies, update_hidden_directories
+from agent.directories.layout import DISK_COMMAND
+from agent.directories.local_copies import run_with_local_copies
+from agent.directories.owners import (
+    OwnerNames,
+    read_file_owners,
+    record_file_owners,
+    resolve_owner_names,
+    warn_about_owner_mismatches,
+)
+from agent.directories.path_rules import MOUNT_POINT
+from agent.directories.procedures import (
+    add_directories,
+    adopt_directory,
+    allow_initial_copy,
+    bind_directory,
+    copy_directory,
+    copy_directory_back,
+    revoke_unsafe_initial_copies,
+    unbind_directory,
+)
+from agent.directories.remount import remount_shared_directories
+from agent.directories.service_pause import (
+    list_directories_pausing_service,
+    resume_after_killed_commands,
+)
+from agent.directories.validation import list_disk_findings
 from agent.disk.child_process import call_in_child_process, run_in_child_process
 from agent.disk.device import (
     DISK_RUNTIME_DIR,
@@ -31,10 +61,6 @@ from agent.disk.device import (
     print_disk_file,
     wait_for_device,
 )
-from agent.disk.directories import learn_directories_from_shared_disk, mount_directories
-from agent.disk.directories_conf import read_directories_conf
-from agent.disk.directories_conf_writer import reload_systemd
-from agent.disk.empty_tmpfs import reveal_all_local_copies, update_hidden_directories
 from agent.disk.filesystem import (
     SLOW_START_FLAG_PATH,
     create_filesystem,
@@ -51,33 +77,10 @@ from agent.disk.findings import (
     format_disk_findings,
     read_disk_findings,
 )
-from agent.disk.layout import DISK_COMMAND
-from agent.disk.local_copies import run_with_local_copies
 from agent.disk.locks import lock_directory
-from agent.disk.owners import (
-    OwnerNames,
-    read_file_owners,
-    record_file_owners,
-    resolve_owner_names,
-    warn_about_owner_mismatches,
-)
-from agent.disk.path_rules import MOUNT_POINT
-from agent.disk.procedures import (
-    add_directories,
-    adopt_directory,
-    allow_initial_copy,
-    bind_directory,
-    copy_directory,
-    copy_directory_back,
-    revoke_unsafe_initial_copies,
-    unbind_directory,
-)
-from agent.disk.remount import remount_shared_directories
 from agent.disk.reservation import DiskError, NvmeDisk, ScsiDisk, reserve_disk
-from agent.disk.service_pause import list_directories_pausing_service, resume_after_killed_commands
 from agent.disk.service_units import DISK_UNIT_LINK, DISK_UNIT_NAME, call_systemctl
 from agent.disk.unmount import unmount_disk
-from agent.disk.validation import list_disk_findings
 from agent.util.files import sync_directory, write_atomic
 from agent.util.refusal import RefusalError, format_refusal
 

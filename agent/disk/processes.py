@@ -5,7 +5,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.disk.mounts import EMPTY_TMPFS_SOURCE, read_mounts
+from agent.directories.mounts import EMPTY_TMPFS_SOURCE, read_mounts
 from agent.util.process_scan import (
     Process,
     find_processes,

@@ -7,13 +7,10 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from agent.disk.device import DISK_TIMEOUT_SECONDS, UNMOUNTING_FLAG_PATH, is_lab_container
-from agent.disk.directories_conf import read_directories_conf
-from agent.disk.empty_tmpfs import mount_empty_tmpfs, unmount_empty_tmpfs
-from agent.disk.filesystem import run_disk_command
-from agent.disk.findings import DiskFinding, PromotionFailure
-from agent.disk.layout import DISK_COMMAND
-from agent.disk.mounts import (
+from agent.directories.conf import read_directories_conf
+from agent.directories.empty_tmpfs import mount_empty_tmpfs, unmount_empty_tmpfs
+from agent.directories.layout import DISK_COMMAND
+from agent.directories.mounts import (
     detach_mount,
     find_top_mount,
     list_bind_mount_points,
@@ -23,7 +20,10 @@ from agent.disk.mounts import (
     shows_empty_tmpfs,
     try_unmount,
 )
-from agent.disk.path_rules import MOUNT_POINT
+from agent.directories.path_rules import MOUNT_POINT
+from agent.disk.device import DISK_TIMEOUT_SECONDS, UNMOUNTING_FLAG_PATH, is_lab_container
+from agent.disk.filesystem import run_disk_command
+from agent.disk.findings import DiskFinding, PromotionFailure
 from agent.disk.processes import find_device_users, find_directory_users
 from agent.disk.reservation import DiskError
 from agent.disk.service_units import kill_service, stop_units_ignoring_dependencies

@@ -12,8 +12,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
-from agent.disk.directories_conf import read_directories_conf
-from agent.disk.listed_places import EVERYWHERE
+from agent.data.listed_places import EVERYWHERE
+from agent.directories.conf import read_directories_conf
 from agent.features.periodic_check import PeriodicCheck
 from agent.packages.inventory import (
     read_database_version,

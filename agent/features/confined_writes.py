@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
-from agent.disk.failed_writes import FailedWrite, select_distinct_writes
+from agent.data.failed_writes import FailedWrite, select_distinct_writes
 from agent.features.changed_installation import read_installation_time
 from agent.reporting.closed_directories import describe_closed_directories, list_confined_units
 from agent.reporting.failed_write_advice import describe_failed_write, read_failed_writes

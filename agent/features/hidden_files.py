@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from agent.disk.directories_conf import list_shared_directories
+from agent.directories.conf import list_shared_directories
 from agent.features.periodic_check import PeriodicCheck
 from agent.util.node_warning import NodeWarning
 from agent.util.paths import Paths

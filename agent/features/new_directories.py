@@ -8,9 +8,9 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
-from agent.disk.content import contains_files, read_listed_directories
-from agent.disk.directories_conf import read_directories_conf
-from agent.disk.survey import (
+from agent.directories.conf import read_directories_conf
+from agent.directories.content import contains_files, read_listed_directories
+from agent.directories.survey import (
     DIRECTORY_SURVEY_NAME,
     DirectorySurvey,
     PeerFiles,

@@ -9,9 +9,9 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from agent.disk.content import contains_files, read_listed_directories
-from agent.disk.directories_conf import read_directories_conf
-from agent.disk.shared_directory import MountedDirectory, Ownership, SharedDirectory
+from agent.directories.conf import read_directories_conf
+from agent.directories.content import contains_files, read_listed_directories
+from agent.directories.shared_directory import MountedDirectory, Ownership, SharedDirectory
 from agent.protocol.state import STARTING_OR_SERVING
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature

@@ -24,7 +24,7 @@ from agent.data.record import (
 from agent.data.scope import SearchScope, list_node_directories, read_start_of_use
 from agent.data.search import search_used_node
 from agent.data.unlisted import UnlistedData, format_lines_to_paste
-from agent.disk.directories_conf import list_shared_directories
+from agent.directories.conf import list_shared_directories
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
 from agent.service.outside_sandbox import capture_outside_sandbox

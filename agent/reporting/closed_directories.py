@@ -9,13 +9,13 @@ import re
 from collections.abc import Collection
 from pathlib import Path, PurePosixPath
 
+from agent.data.listed_places import CONFINEMENT_DROP_IN, is_inside_any, list_places_without_entry
 from agent.data.local_disk import LocalDisk
 from agent.data.profile import read_installed_description, read_service_profile
-from agent.disk.directories_conf import read_directories_conf
-from agent.disk.layout import find_path_problem
-from agent.disk.listed_places import CONFINEMENT_DROP_IN, is_inside_any, list_places_without_entry
-from agent.disk.login_paths import find_hidden_login_path
-from agent.disk.path_rules import PLACEHOLDER_SUFFIXES
+from agent.directories.conf import read_directories_conf
+from agent.directories.layout import find_path_problem
+from agent.directories.login_paths import find_hidden_login_path
+from agent.directories.path_rules import PLACEHOLDER_SUFFIXES
 from agent.version.install.accounts import read_account_rows
 from agent.version.install.renumber import USER
 

@@ -6,16 +6,16 @@ import os
 import re
 from pathlib import Path, PurePosixPath
 
-from agent.data.local_disk import LocalDisk
-from agent.disk.directories_conf import read_directories_conf
-from agent.disk.failed_writes import (
+from agent.data.failed_writes import (
     FAILED_RENAME_PATTERN,
     FAILED_WRITE_PATTERN,
     FailedWrite,
     find_failed_writes,
     select_distinct_writes,
 )
-from agent.disk.listed_places import list_home_caches
+from agent.data.listed_places import list_home_caches
+from agent.data.local_disk import LocalDisk
+from agent.directories.conf import read_directories_conf
 from agent.reporting.closed_directories import (
     advise_separate_directory,
     find_confined_unit,

@@ -8,7 +8,7 @@ from typing import Annotated, Any, NamedTuple
 from agent.config.service_stop import ServiceStop
 from agent.config.settings import AgentSettings
 from agent.data.unlisted import UnlistedData
-from agent.disk.shared_directory import SharedDirectory
+from agent.directories.shared_directory import SharedDirectory
 from agent.packages.version_hashes import VersionHashes
 from agent.util.json_codec import (
     OMIT_IF_DEFAULT,

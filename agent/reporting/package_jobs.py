@@ -8,7 +8,7 @@ import zlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from agent.disk.directories_conf import list_shared_directories
+from agent.directories.conf import list_shared_directories
 from agent.service.records import known_units
 from agent.service.systemd import ACTIVE_TARGET
 from agent.util.commands import run_command

@@ -7,7 +7,7 @@ from pathlib import Path
 from agent import ConfigError
 from agent.config.release import SIGNATURE_NAMESPACE
 from agent.config.settings import AgentSettings
-from agent.disk.directories_conf import DIRECTORIES_CONF_PATH, read_directories_conf
+from agent.directories.conf import DIRECTORIES_CONF_PATH, read_directories_conf
 from agent.protocol.marker import remove_markers
 from agent.service.dropped_units import list_dropped_units
 from agent.service.query import refresh_service_status

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from agent.disk.path_rules import MOUNT_POINT
+from agent.directories.path_rules import MOUNT_POINT
 from deploy import CommandError
 from deploy.cli.cluster_selection import cluster_option
 from deploy.cli.options import DURATION_TYPE
@@ -22,7 +22,9 @@ from deploy.operations.nodes.access import (
 )
 from deploy.operations.nodes.journals import print_logs
 
-EMPTY_TMPFS_SOURCE = "cluster-cover"  # As in agent/disk/mounts.py, which Windows cannot import.
+EMPTY_TMPFS_SOURCE = (
+    "cluster-cover"  # As in agent/directories/mounts.py, which Windows cannot import.
+)
 UNIT_NAME_PATTERN = r"[\w:.\\-]+(@[\w:\\-][\w:.@\\-]*)?"  # This excludes templates and wildcards.
 PASSIVE_NOTICE = (
     "This node is passive, so the shared directories are empty here. For the data, use"

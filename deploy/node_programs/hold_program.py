@@ -23,8 +23,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from agent.disk.directories_conf import read_directories_conf
-from agent.disk.path_rules import MOUNT_POINT
+from agent.directories.conf import read_directories_conf
+from agent.directories.path_rules import MOUNT_POINT
 from agent.service.dependency_table import STARTS_PROPERTIES, WANTED_BY_PROPERTIES, list_inverses
 from agent.service.jobs import find_pulled_in_units
 from agent.service.membership import Tie, query_members

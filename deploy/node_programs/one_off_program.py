@@ -18,7 +18,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from agent.disk.listed_places import CONFINEMENT_DROP_IN
+from agent.data.listed_places import CONFINEMENT_DROP_IN
 from agent.service.systemd import CGROUP_ROOT, DISK_UNIT, Unit, parse_units, split_unit_names
 from agent.util.files import read_optional_text, write_atomic
 from agent.util.paths import Paths

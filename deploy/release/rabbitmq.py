@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable
 from pathlib import PurePosixPath
 
-from agent.disk.listed_places import is_inside_any
+from agent.data.listed_places import is_inside_any
 from deploy.cluster.service import Service
 
 RABBITMQ_NAME = "rabbitmq-server"

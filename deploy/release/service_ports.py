@@ -10,7 +10,7 @@ Every node has Apache on port 80. The nodes exchange their heartbeats through it
 
 from pathlib import PurePosixPath
 
-from agent.disk.path_rules import DOCUMENT_ROOT
+from agent.directories.path_rules import DOCUMENT_ROOT
 from agent.version.install.apache import APACHE_CONFIG_DIR, APACHE_UNIT
 from agent.version.install.description import LISTEN_PREFIX
 from deploy.cluster.ports import HTTP_PORT, Port, parse_port_range

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.disk.listed_places import UNCONFINED_UNITS_PATH
+from agent.data.listed_places import UNCONFINED_UNITS_PATH
 from agent.features.apache_check import LEASE_IGNORED_REASON
 from agent.service.records import START_GUARD_DROP_IN_NAME, known_units
 from tests.agent.support.disk_space import fake_disks

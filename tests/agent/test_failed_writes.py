@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.disk.failed_writes import explain_failed_writes, find_unwritable_path
+from agent.data.failed_writes import explain_failed_writes, find_unwritable_path
 from tests.support.messages import assert_names
 
 PATH = "/opt/wiki/uploads/7.png"

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from agent.disk.survey import PeerFiles, read_directory_survey
+from agent.directories.survey import PeerFiles, read_directory_survey
 from agent.protocol.directory_report import DirectoryReport
 
 NEW = "/var/lib/new"

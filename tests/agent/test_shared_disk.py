@@ -2,10 +2,10 @@
 
 import pytest
 
+from agent.directories.service_pause import PAUSED_PREFIX
+from agent.directories.validation import SERVICE_HAS_RUN_PATH
 from agent.disk.disk import DISK_FINDINGS_PATH, DISK_TAKEN_FLAG_PATH
 from agent.disk.findings import DiskFinding, PromotionFailure, format_disk_findings
-from agent.disk.service_pause import PAUSED_PREFIX
-from agent.disk.validation import SERVICE_HAS_RUN_PATH
 from agent.features import unit_mistakes
 from agent.protocol.rank import Tier
 from agent.service.records import read_service_record

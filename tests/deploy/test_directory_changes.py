@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from agent.disk.shared_directory import MountedDirectory, Ownership, SharedDirectory
+from agent.directories.shared_directory import MountedDirectory, Ownership, SharedDirectory
 from agent.features.shared_directories import list_ownerships
 from agent.util.reason import Reason
 from deploy import CommandError

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.disk.directories_conf import DIRECTORIES_CONF_PATH, DirectoriesConf
-from agent.disk.directories_conf_writer import PROGRAM_COPY_PATH, render_directories_conf
+from agent.directories.conf import DIRECTORIES_CONF_PATH, DirectoriesConf
+from agent.directories.conf_writer import PROGRAM_COPY_PATH, render_directories_conf
 from deploy.cluster.settings import Settings
 from deploy.operations.publish.join import render_join_script
 from deploy.release.edit import build_first_release

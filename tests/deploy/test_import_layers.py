@@ -36,6 +36,7 @@ LAYERS = {
     "election rules": ("agent.rules",),
     "standalone programs": (
         "agent.data",
+        "agent.directories",
         "agent.disk",
         "agent.scripts",
         "agent.version",

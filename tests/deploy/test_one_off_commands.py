@@ -6,7 +6,7 @@ tests/lab/test_one_off_commands.py runs commands on booted nodes.
 import pytest
 from click.testing import CliRunner
 
-from agent.disk.listed_places import CONFINEMENT_DROP_IN
+from agent.data.listed_places import CONFINEMENT_DROP_IN
 from agent.service.systemd import Unit
 from agent.util.paths import Paths
 from deploy import CommandError

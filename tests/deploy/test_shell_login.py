@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from agent.disk.mounts import EMPTY_TMPFS_SOURCE
+from agent.directories.mounts import EMPTY_TMPFS_SOURCE
 from tests.deploy.support import fake_nodes
 
 cluster = fake_nodes.cluster

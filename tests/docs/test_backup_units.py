@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from agent.disk.path_rules import MOUNT_POINT
+from agent.directories.path_rules import MOUNT_POINT
 from tests.docs.support.documents import DOCS_DIR, read_document
 from tests.docs.support.examples import find_unit_errors
 

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from agent.disk.listed_places import CONFINEMENT_DROP_IN
+from agent.data.listed_places import CONFINEMENT_DROP_IN
 from tests.lab.support.cluster import CHECKOUT, list_test_suites
 from tests.lab.support.disk_lab import run_script
 from tests.lab.support.job_warnings import wait_for_cycles

@@ -9,7 +9,7 @@ import zlib
 from collections.abc import Collection, Iterable
 from pathlib import PurePosixPath
 
-from agent.disk.listed_places import (
+from agent.data.listed_places import (
     CONFINEMENT_DROP_IN,
     EVERYWHERE,
     UNCONFINED_UNITS_PATH,

@@ -7,7 +7,7 @@ program then runs once for each start, which would take too long in Python.
 import shlex
 from collections.abc import Mapping
 
-from agent.disk.path_rules import MOUNT_POINT
+from agent.directories.path_rules import MOUNT_POINT
 
 MOUNT_LINK_COUNT = 32
 

@@ -5,7 +5,7 @@ import re
 from collections.abc import Collection
 from pathlib import Path
 
-from agent.disk.directories_conf import read_directories_conf
+from agent.directories.conf import read_directories_conf
 from agent.util.programs import ProgramError, run_program
 from agent.util.refusal import RefusalError, parse_refusal
 from agent.version.install.renumber import GROUP, USER
@@ -13,7 +13,7 @@ from agent.version.install.units import UNIT_DIR, ServiceUnits, UnitProperties, 
 
 DISK_PROGRAM = ("/usr/bin/python3", "-B", "/etc/bootstrap/disk.py")
 DISK_EXIT_REFUSED = 2
-OWNER_LISTS = {USER: ".owners", GROUP: ".groups"}  # agent/disk/owners.py writes these.
+OWNER_LISTS = {USER: ".owners", GROUP: ".groups"}  # agent/directories/owners.py writes these.
 DYNAMIC_STATE_PARENT = "/var/lib/private"
 
 

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.disk.path_rules import PLACEHOLDER_SUFFIXES
+from agent.directories.path_rules import PLACEHOLDER_SUFFIXES
 from agent.util.files import open_regular_file, read_optional_text, write_atomic
 from agent.util.paths import Paths
 

@@ -11,8 +11,8 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+from agent.data.listed_places import is_inside_any, list_home_caches
 from agent.data.mount_table import list_foreign_mounts, read_mount_table
-from agent.disk.listed_places import is_inside_any, list_home_caches
 from agent.version.install.local_directories import DYNAMIC_STATE_TREES
 from agent.version.install.units import UnitProperties
 

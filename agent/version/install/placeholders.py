@@ -9,7 +9,7 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
-from agent.disk.path_rules import MOUNT_POINT, PLACEHOLDER_SUFFIXES
+from agent.directories.path_rules import MOUNT_POINT, PLACEHOLDER_SUFFIXES
 from agent.version.install.own_files import list_parent_directories
 
 

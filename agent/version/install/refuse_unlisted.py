@@ -21,7 +21,7 @@ from agent.data.profile import (
 from agent.data.scope import SearchScope, describe_lists
 from agent.data.search import search_installation
 from agent.data.unlisted import UnlistedData, explain_unlisted_data
-from agent.disk.directories_conf import read_directories_conf
+from agent.directories.conf import read_directories_conf
 from agent.util.files import read_optional_text, write_atomic
 from agent.util.json_codec import to_json
 from agent.util.refusal import RefusalError

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from agent.disk.listed_places import CONFINEMENT_DROP_IN, UNCONFINED_UNITS_PATH
+from agent.data.listed_places import CONFINEMENT_DROP_IN, UNCONFINED_UNITS_PATH
 from agent.util.files import try_write_atomic
 from agent.util.paths import SHIPPED_UNITS_PATH
 from agent.util.programs import ProgramError, run_program

@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from agent.disk.directories_conf import list_shared_directories
+from agent.directories.conf import list_shared_directories
 from agent.util.account_names import name_owner
 from agent.util.files import read_optional_text, write_atomic
 from agent.version.install.hidden_changes import (

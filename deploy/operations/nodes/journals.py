@@ -19,7 +19,7 @@ from typing import IO, NamedTuple
 
 import click
 
-from agent.disk.failed_writes import explain_failed_writes
+from agent.data.failed_writes import explain_failed_writes
 from agent.service.systemd import DISK_UNIT
 from agent.version.install.description import CHECK_UNIT
 from deploy import CommandError

@@ -9,7 +9,7 @@ from itertools import product
 from pathlib import Path
 
 from agent.config.release import Release
-from agent.disk.path_rules import PLACEHOLDER_SUFFIXES
+from agent.directories.path_rules import PLACEHOLDER_SUFFIXES
 from deploy import CommandError
 from deploy.release.directory_steps import (
     format_disk_command,

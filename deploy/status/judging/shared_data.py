@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from agent.disk.shared_directory import MountedDirectory
+from agent.directories.shared_directory import MountedDirectory
 from deploy.status.reading.node_view import NodeView
 
 

@@ -6,8 +6,8 @@ from itertools import product
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
-from agent.disk.listed_places import is_inside_any
-from agent.disk.shared_directory import MountedDirectory, Ownership
+from agent.data.listed_places import is_inside_any
+from agent.directories.shared_directory import MountedDirectory, Ownership
 from agent.version.install.accounts import derive_id
 from agent.version.install.units import UNIT_DIR
 from deploy import CommandError

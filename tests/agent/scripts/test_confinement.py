@@ -8,7 +8,7 @@ import shlex
 
 import pytest
 
-from agent.disk.listed_places import CONFINEMENT_DROP_IN, UNCONFINED_UNITS_PATH
+from agent.data.listed_places import CONFINEMENT_DROP_IN, UNCONFINED_UNITS_PATH
 from agent.version.install.confinement import PREPARATION_PATH
 from tests.agent.support.disk_nodes import boot_disk_nodes
 from tests.agent.support.installer_node import USER_IDS, InstallerNode

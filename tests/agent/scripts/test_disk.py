@@ -16,7 +16,8 @@ from typing import NamedTuple
 import pytest
 
 from agent.config.identity import find_shared_disk_lun
-from agent.disk import device, disk, life_cycle, owners, reservation, validation
+from agent.directories import directory_state, owners, validation
+from agent.disk import device, disk, reservation
 from agent.util.paths import Paths
 from deploy import CommandError
 from deploy.lab import disk as shared
@@ -580,9 +581,9 @@ def test_passive_node_reads_file_without_mounting_disk(image, monkeypatch, capfd
 
 def test_passive_node_lists_directories_on_shared_disk_without_mounting_it(image, monkeypatch):
     monkeypatch.setattr(device, "wait_for_device", lambda: str(image))
-    assert life_cycle.read_data_directories() == []
+    assert directory_state.read_data_directories() == []
     disk.create_filesystem(str(image))
-    assert life_cycle.read_data_directories() == []
+    assert directory_state.read_data_directories() == []
     (image.parent / "requests").write_text(f"""
         mkdir adopted
         mkdir cluster-directories
@@ -601,10 +602,10 @@ def test_passive_node_lists_directories_on_shared_disk_without_mounting_it(image
     """)
     (image.parent / "node").write_text("node7")
     run_shell(image, f"debugfs -w -f {image.parent}/requests $DISK")
-    directories = life_cycle.read_data_directories()
-    shared_paths = life_cycle.select_shared_paths(directories)
+    directories = directory_state.read_data_directories()
+    shared_paths = directory_state.select_shared_paths(directories)
     assert shared_paths == [Path("/var", name) for name in ("adopted", "broken", "my-app")]
-    assert life_cycle.list_stray_files() == ["var-my%2dapp.bak"]
+    assert directory_state.list_stray_files() == ["var-my%2dapp.bak"]
     broken, unfinished = validation.find_mount_obstacles(directories, new=())
     assert_names(broken.message, "/var/broken")
     assert_names(unfinished.message, "/var/next", "node7")
@@ -630,7 +631,7 @@ def test_state_of_directory_follows_from_its_marker_files(mounted, names, moving
     (mounted / "cluster-directories").mkdir()
     for prefix in names:
         (mounted / "cluster-directories" / f"{prefix}var-cache").write_text(moving_node)
-    directory = life_cycle.read_data_directory(Path("/var/cache"))
+    directory = directory_state.read_data_directory(Path("/var/cache"))
     assert directory.state.name == state
     assert directory.is_required == state.startswith(("SHARED", "MOVING"))
 

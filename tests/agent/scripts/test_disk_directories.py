@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from agent.disk.directories_conf import DirectoriesConf
-from agent.disk.directories_conf_writer import render_directories_conf
-from agent.disk.layout import decode_directory_name, encode_directory_name
+from agent.directories.conf import DirectoriesConf
+from agent.directories.conf_writer import render_directories_conf
+from agent.directories.layout import decode_directory_name, encode_directory_name
 from agent.util.refusal import parse_refusal
 from tests.agent.support.disk_nodes import DATA, STORE, boot_disk_nodes, move_role
 from tests.support.messages import assert_names

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from agent.disk.survey import DirectorySurvey, PeerFiles
+from agent.directories.survey import DirectorySurvey, PeerFiles
 from tests.agent.support.disk_nodes import DATA, boot_disk_nodes, move_role
 from tests.agent.support.installer_node import InstallerNode
 from tests.support.messages import assert_names

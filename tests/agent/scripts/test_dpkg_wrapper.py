@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 
-from agent.disk.dpkg_wrapper import DPKG_WRAPPER
+from agent.directories.dpkg_wrapper import DPKG_WRAPPER
 from tests.agent.support.disk_nodes import DATA, boot_disk_nodes
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.getuid() != 0, reason="needs root to mount")]

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import pytest
 import yaml
 
-from agent.disk.listed_places import CONFINEMENT_DROP_IN, UNCONFINED_UNITS_PATH
+from agent.data.listed_places import CONFINEMENT_DROP_IN, UNCONFINED_UNITS_PATH
 from agent.update.render_files import render_node_files
 from agent.util.paths import Paths
 from agent.util.refusal import parse_refusal

@@ -9,11 +9,11 @@ import time
 from collections.abc import Collection
 from pathlib import Path
 
-from agent.disk.content import contains_files, read_listed_directories
+from agent.directories.content import contains_files, read_listed_directories
+from agent.directories.layout import DISK_COMMAND, get_shared_copy_path
+from agent.directories.survey import DirectorySurvey, PeerFiles, read_directory_survey
 from agent.disk.device import DISK_RUNTIME_DIR
 from agent.disk.findings import DiskFinding, PromotionFailure
-from agent.disk.layout import DISK_COMMAND, get_shared_copy_path
-from agent.disk.survey import DirectorySurvey, PeerFiles, read_directory_survey
 from agent.util.refusal import RefusalError
 
 FINAL_ANSWERS_TIMEOUT_SECONDS = 45  # The longest election cycle takes 20 seconds.

@@ -12,13 +12,9 @@ import signal
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from agent.disk.device import is_active_with_disk
-from agent.disk.directories_conf import read_directories_conf
-from agent.disk.directories_conf_writer import update_directories_conf
-from agent.disk.empty_tmpfs import update_hidden_directories
-from agent.disk.filesystem import SLOW_START_FLAG_PATH, run_disk_command
-from agent.disk.layout import PROGRAM_PATH, SHARED_COPIES_DIR, get_shared_copy_path
-from agent.disk.life_cycle import (
+from agent.directories.conf import read_directories_conf
+from agent.directories.conf_writer import update_directories_conf
+from agent.directories.directory_state import (
     MarkerFile,
     create_shared_copies_dir,
     find_obsolete_entries,
@@ -28,11 +24,20 @@ from agent.disk.life_cycle import (
     select_shared_paths,
     sync_shared_disk,
 )
-from agent.disk.local_copies import enter_namespace_with_local_copy
+from agent.directories.empty_tmpfs import update_hidden_directories
+from agent.directories.layout import PROGRAM_PATH, SHARED_COPIES_DIR, get_shared_copy_path
+from agent.directories.local_copies import enter_namespace_with_local_copy
+from agent.directories.mounts import EMPTY_TMPFS_SOURCE, read_mounts, shows_shared_copy
+from agent.directories.new_directories import require_unused_on_peers
+from agent.directories.path_rules import MOUNT_POINT
+from agent.directories.validation import (
+    SETUP_CHECKSUMS_PATH,
+    find_mount_obstacles,
+    list_new_directories,
+)
+from agent.disk.device import is_active_with_disk
+from agent.disk.filesystem import SLOW_START_FLAG_PATH, run_disk_command
 from agent.disk.locks import lock_directory
-from agent.disk.mounts import EMPTY_TMPFS_SOURCE, read_mounts, shows_shared_copy
-from agent.disk.new_directories import require_unused_on_peers
-from agent.disk.path_rules import MOUNT_POINT
 from agent.disk.processes import (
     find_directory_users,
     find_users_of_hidden_files,
@@ -46,7 +51,6 @@ from agent.disk.service_units import (
     stop_units_ignoring_dependencies,
 )
 from agent.disk.unmount import retry_while_busy
-from agent.disk.validation import SETUP_CHECKSUMS_PATH, find_mount_obstacles, list_new_directories
 from agent.util.process_scan import Process, describe_processes
 from agent.util.refusal import RefusalError
 

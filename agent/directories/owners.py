@@ -13,17 +13,17 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.disk.content import read_listed_directories
-from agent.disk.device import read_disk_file
-from agent.disk.findings import DiskFinding, PromotionFailure
-from agent.disk.layout import get_shared_copy_path
-from agent.disk.life_cycle import (
+from agent.directories.content import read_listed_directories
+from agent.directories.directory_state import (
     MarkerFile,
     get_marker_path,
     read_data_directories,
     select_shared_paths,
 )
-from agent.disk.path_rules import MOUNT_POINT
+from agent.directories.layout import get_shared_copy_path
+from agent.directories.path_rules import MOUNT_POINT
+from agent.disk.device import read_disk_file
+from agent.disk.findings import DiskFinding, PromotionFailure
 
 MAX_SCANNED_FILES = 1000  # This many files are looked at in each shared directory.
 

@@ -5,7 +5,7 @@ import json
 import os
 from pathlib import Path
 
-from agent.disk.path_rules import PLACEHOLDER_SUFFIXES
+from agent.directories.path_rules import PLACEHOLDER_SUFFIXES
 
 INSTALLED_DESCRIPTION_PATH = "etc/bootstrap/setup/service.json"
 MAX_EMPTY_DIRECTORIES = 5000

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable
 from pathlib import PurePath
 
-from agent.disk.path_rules import MOUNT_POINT
+from agent.directories.path_rules import MOUNT_POINT
 
 EVERYWHERE = "/"
 """In `local_directories`, this says that nothing but `directories` has to follow the role."""

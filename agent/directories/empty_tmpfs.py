@@ -8,19 +8,19 @@ taken off the disk. Programs that need the local copy get a mount namespace (loc
 import contextlib
 from pathlib import Path
 
-from agent.disk.device import DISK_TIMEOUT_SECONDS, LAB_DISK_DIR
-from agent.disk.directories_conf import read_directories_conf
-from agent.disk.dpkg_wrapper import install_dpkg_wrapper, remove_dpkg_wrapper
-from agent.disk.filesystem import run_disk_command
-from agent.disk.layout import PROGRAM_PATH, find_path_problem
-from agent.disk.locks import lock_directory
-from agent.disk.mounts import (
+from agent.directories.conf import read_directories_conf
+from agent.directories.dpkg_wrapper import install_dpkg_wrapper, remove_dpkg_wrapper
+from agent.directories.layout import PROGRAM_PATH, find_path_problem
+from agent.directories.mounts import (
     EMPTY_TMPFS_SOURCE,
     detach_mount,
     read_mounts,
     shows_empty_tmpfs,
     shows_shared_copy,
 )
+from agent.disk.device import DISK_TIMEOUT_SECONDS, LAB_DISK_DIR
+from agent.disk.filesystem import run_disk_command
+from agent.disk.locks import lock_directory
 
 # With mode 0, a reader gets an error instead of the wrong answer that there are no files.
 EMPTY_TMPFS_OPTIONS = "ro,mode=0,size=4k"

@@ -14,8 +14,8 @@ import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from agent.disk.directories_conf import read_directories_conf
-from agent.disk.mounts import shows_empty_tmpfs, shows_shared_copy
+from agent.directories.conf import read_directories_conf
+from agent.directories.mounts import shows_empty_tmpfs, shows_shared_copy
 from agent.util.programs import SIGNAL_EXIT_CODE_BASE
 from agent.util.refusal import RefusalError
 

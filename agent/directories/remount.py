@@ -3,20 +3,20 @@
 import contextlib
 from pathlib import Path
 
-from agent.disk.device import DISK_RUNTIME_DIR, is_active_with_disk
-from agent.disk.directories import mount_shared_copy
-from agent.disk.directories_conf import read_directories_conf
-from agent.disk.empty_tmpfs import update_hidden_directories
-from agent.disk.layout import SHARED_COPIES_DIR, encode_directory_name
-from agent.disk.life_cycle import DirectoryState, read_data_directory
-from agent.disk.locks import lock_directory
-from agent.disk.mounts import shows_empty_tmpfs, shows_shared_copy
-from agent.disk.service_pause import pause_service
-from agent.disk.validation import (
+from agent.directories.bind_mounts import mount_shared_copy
+from agent.directories.conf import read_directories_conf
+from agent.directories.directory_state import DirectoryState, read_data_directory
+from agent.directories.empty_tmpfs import update_hidden_directories
+from agent.directories.layout import SHARED_COPIES_DIR, encode_directory_name
+from agent.directories.mounts import shows_empty_tmpfs, shows_shared_copy
+from agent.directories.service_pause import pause_service
+from agent.directories.validation import (
     describe_broken_shared_copy,
     get_exposure_notice_path,
     read_disk_unit_state,
 )
+from agent.disk.device import DISK_RUNTIME_DIR, is_active_with_disk
+from agent.disk.locks import lock_directory
 from agent.util.refusal import RefusalError
 
 

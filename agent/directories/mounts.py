@@ -5,10 +5,10 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
+from agent.directories.layout import SHARED_COPIES_NAME
+from agent.directories.path_rules import MOUNT_POINT
 from agent.disk.device import DISK_TIMEOUT_SECONDS, LAB_DISK_DIR
 from agent.disk.filesystem import run_disk_command
-from agent.disk.layout import SHARED_COPIES_NAME
-from agent.disk.path_rules import MOUNT_POINT
 
 EMPTY_TMPFS_SOURCE = "cluster-cover"  # This names the tmpfs that hides a stale local copy.
 UMOUNT_FAILED = 32  # This is an exit code of umount.

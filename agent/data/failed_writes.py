@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
-from agent.disk.listed_places import (
+from agent.data.listed_places import (
     CROSS_DEVICE_ERROR,
     MAIL_PLACES,
     READ_ONLY_ERROR,

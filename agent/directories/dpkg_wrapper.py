@@ -9,8 +9,8 @@ import shlex
 import shutil
 from pathlib import Path
 
-from agent.disk.layout import SHARED_COPIES_DIR
-from agent.disk.mounts import EMPTY_TMPFS_SOURCE
+from agent.directories.layout import SHARED_COPIES_DIR
+from agent.directories.mounts import EMPTY_TMPFS_SOURCE
 from agent.packages.repair import PACKAGE_REPAIR_COMMAND
 from agent.util.files import write_atomic
 

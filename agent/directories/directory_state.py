@@ -20,19 +20,19 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.disk.device import list_disk_directory, read_disk_file, read_identity_value
-from agent.disk.directories_conf import DirectoriesConf, read_directories_conf
-from agent.disk.filesystem import run_disk_command
-from agent.disk.layout import (
+from agent.directories.conf import DirectoriesConf, read_directories_conf
+from agent.directories.layout import (
     SHARED_COPIES_DIR,
     SHARED_COPIES_NAME,
     decode_directory_names,
     encode_directory_name,
 )
-from agent.disk.unmarked_copies import (
+from agent.directories.unmarked_copies import (
     find_backups_configured_by_0_9,
     guess_directories_shared_by_0_9,
 )
+from agent.disk.device import list_disk_directory, read_disk_file, read_identity_value
+from agent.disk.filesystem import run_disk_command
 from agent.util.files import write_atomic
 from agent.util.string_enum import StringEnum
 

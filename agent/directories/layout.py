@@ -7,7 +7,7 @@ is /srv/active/cluster-directories/var-lib-mysql.
 from collections.abc import Collection, Iterable
 from pathlib import Path, PurePath
 
-from agent.disk.path_rules import MOUNT_POINT, find_broken_path_rule
+from agent.directories.path_rules import MOUNT_POINT, find_broken_path_rule
 from agent.util.refusal import RefusalError
 
 PROGRAM_PATH = Path("/etc/bootstrap/disk.py")

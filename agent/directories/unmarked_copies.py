@@ -3,7 +3,7 @@
 from collections.abc import Collection
 from pathlib import Path
 
-from agent.disk.directories_conf import DirectoriesConf
+from agent.directories.conf import DirectoriesConf
 
 
 def looks_like_backup(directory: Path, others: Collection[Path]) -> bool:

@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from agent.disk.layout import get_shared_copy_path
-from agent.disk.life_cycle import sync_shared_disk
-from agent.disk.local_copies import AT_FDCWD, call_libc
+from agent.directories.directory_state import sync_shared_disk
+from agent.directories.layout import get_shared_copy_path
+from agent.directories.local_copies import AT_FDCWD, call_libc
 
 RENAME_EXCHANGE = 2  # This is from linux/fs.h.
 

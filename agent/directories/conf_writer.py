@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from agent.disk.directories_conf import (
+from agent.directories.conf import (
     DEPENDENCY_SETTING,
     DIRECTORIES_CONF_PATH,
     DIRECTORY_SETTING,
@@ -17,8 +17,8 @@ from agent.disk.directories_conf import (
     DirectoriesConf,
     read_directories_conf,
 )
+from agent.directories.layout import PROGRAM_PATH
 from agent.disk.filesystem import run_disk_command
-from agent.disk.layout import PROGRAM_PATH
 from agent.disk.locks import lock_directory
 from agent.util.files import sync_directory, write_atomic
 

@@ -11,17 +11,17 @@ import sys
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from agent.disk.device import DISK_RUNTIME_DIR, is_active_with_disk
-from agent.disk.directories import mount_shared_copy, require_unused
-from agent.disk.layout import (
+from agent.directories.bind_mounts import mount_shared_copy, require_unused
+from agent.directories.directory_state import DirectoryState, read_data_directory
+from agent.directories.layout import (
     PROGRAM_PATH,
     SHARED_COPIES_DIR,
     decode_directory_names,
     encode_directory_name,
 )
-from agent.disk.life_cycle import DirectoryState, read_data_directory
+from agent.directories.mounts import shows_empty_tmpfs
+from agent.disk.device import DISK_RUNTIME_DIR, is_active_with_disk
 from agent.disk.locks import lock_directory
-from agent.disk.mounts import shows_empty_tmpfs
 from agent.disk.processes import find_directory_users
 from agent.disk.service_units import (
     call_systemctl,

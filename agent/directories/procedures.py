@@ -10,9 +10,7 @@ import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from agent.disk.content import contains_files
-from agent.disk.device import is_active_with_disk, list_disk_directory
-from agent.disk.directories import (
+from agent.directories.bind_mounts import (
     copy_to_shared_disk,
     copy_tree,
     defer_signals,
@@ -22,19 +20,10 @@ from agent.disk.directories import (
     require_unchanged,
     switch_to_shared_copy,
 )
-from agent.disk.directories_conf import read_directories_conf
-from agent.disk.directories_conf_writer import update_directories_conf
-from agent.disk.empty_tmpfs import update_hidden_directories
-from agent.disk.filesystem import run_disk_command
-from agent.disk.layout import (
-    DISK_COMMAND,
-    SHARED_COPIES_DIR,
-    SHARED_COPIES_NAME,
-    decode_directory_names,
-    get_shared_copy_path,
-    validate_directory,
-)
-from agent.disk.life_cycle import (
+from agent.directories.conf import read_directories_conf
+from agent.directories.conf_writer import update_directories_conf
+from agent.directories.content import contains_files
+from agent.directories.directory_state import (
     DirectoryState,
     MarkerFile,
     create_shared_copies_dir,
@@ -46,26 +35,37 @@ from agent.disk.life_cycle import (
     select_shared_paths,
     sync_shared_disk,
 )
-from agent.disk.local_copies import enter_namespace_with_local_copy
-from agent.disk.locks import lock_directory
-from agent.disk.login_paths import find_hidden_login_path
-from agent.disk.mounts import (
+from agent.directories.empty_tmpfs import update_hidden_directories
+from agent.directories.layout import (
+    DISK_COMMAND,
+    SHARED_COPIES_DIR,
+    SHARED_COPIES_NAME,
+    decode_directory_names,
+    get_shared_copy_path,
+    validate_directory,
+)
+from agent.directories.local_copies import enter_namespace_with_local_copy
+from agent.directories.login_paths import find_hidden_login_path
+from agent.directories.mounts import (
     list_bind_mount_points,
     shows_empty_tmpfs,
     shows_shared_copy,
     try_unmount,
 )
-from agent.disk.new_directories import is_left_to_rollout
-from agent.disk.path_rules import MOUNT_POINT
-from agent.disk.second_path import detach_data_from_path
-from agent.disk.service_pause import is_service_paused_for, pause_service
-from agent.disk.service_units import DISK_UNIT_LINK
-from agent.disk.unmount import retry_while_busy
-from agent.disk.validation import (
+from agent.directories.new_directories import is_left_to_rollout
+from agent.directories.path_rules import MOUNT_POINT
+from agent.directories.second_path import detach_data_from_path
+from agent.directories.service_pause import is_service_paused_for, pause_service
+from agent.directories.validation import (
     describe_stale_local_copy,
     describe_unmounted_directory,
     may_copy_at_promotion,
 )
+from agent.disk.device import is_active_with_disk, list_disk_directory
+from agent.disk.filesystem import run_disk_command
+from agent.disk.locks import lock_directory
+from agent.disk.service_units import DISK_UNIT_LINK
+from agent.disk.unmount import retry_while_busy
 from agent.util.refusal import RefusalError
 
 

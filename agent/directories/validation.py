@@ -6,15 +6,15 @@ A promotion and the regular check of a passive node both use `find_mount_obstacl
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
-from agent.disk.device import (
-    DISK_RUNTIME_DIR,
-    is_active_with_disk,
-    is_disk_directory,
-    list_disk_directory,
+from agent.directories.conf import read_directories_conf
+from agent.directories.directory_state import (
+    DataDirectory,
+    DirectoryState,
+    list_stray_files,
+    read_data_directories,
+    select_shared_paths,
 )
-from agent.disk.directories_conf import read_directories_conf
-from agent.disk.findings import DiskFinding, PromotionFailure
-from agent.disk.layout import (
+from agent.directories.layout import (
     DISK_COMMAND,
     SHARED_COPIES_DIR,
     SHARED_COPIES_NAME,
@@ -22,17 +22,17 @@ from agent.disk.layout import (
     get_shared_copy_path,
     validate_directory,
 )
-from agent.disk.life_cycle import (
-    DataDirectory,
-    DirectoryState,
-    list_stray_files,
-    read_data_directories,
-    select_shared_paths,
+from agent.directories.mounts import shows_empty_tmpfs, shows_shared_copy
+from agent.directories.new_directories import describe_new_directory, is_surveyed
+from agent.directories.owners import find_owner_mismatches, read_file_owners
+from agent.directories.path_rules import MOUNT_POINT
+from agent.disk.device import (
+    DISK_RUNTIME_DIR,
+    is_active_with_disk,
+    is_disk_directory,
+    list_disk_directory,
 )
-from agent.disk.mounts import shows_empty_tmpfs, shows_shared_copy
-from agent.disk.new_directories import describe_new_directory, is_surveyed
-from agent.disk.owners import find_owner_mismatches, read_file_owners
-from agent.disk.path_rules import MOUNT_POINT
+from agent.disk.findings import DiskFinding, PromotionFailure
 from agent.disk.processes import find_users_of_hidden_files
 from agent.disk.service_units import DISK_UNIT_NAME, query_units
 from agent.disk.unmount import find_leftover_mount
