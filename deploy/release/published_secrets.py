@@ -13,9 +13,9 @@ from deploy import CommandError
 from deploy.cluster.secret_files import read_secret_files
 from deploy.cluster.settings import Settings
 from deploy.cluster.setup_files import SetupFiles, format_checksums
-from deploy.release.secret_mistakes import review_secret_files
 from deploy.release.signing import RECOVER_HINT
 from deploy.release.version_encryption import decrypt_checksums, decrypt_secrets
+from deploy.review.project.secret_mistakes import review_secret_files
 
 
 class ServingCluster(Protocol):

@@ -29,18 +29,18 @@ from deploy.cluster.secret_files import add_secret_names, read_present_secrets
 from deploy.cluster.service import SERVICE_TABLE, Service
 from deploy.cluster.settings import Settings
 from deploy.cluster.setup_files import SetupFiles, format_checksums, read_setup_files
-from deploy.release.configuration_warnings import ConfigurationFiles, review_configuration
-from deploy.release.containers import refuse_escaping_containers
-from deploy.release.declared_places import refuse_declared_places
-from deploy.release.likely_mistakes import LikelyMistakes, ShippedFile
-from deploy.release.migration_warnings import review_migrations
-from deploy.release.migration_wiring import validate_migration_wiring
 from deploy.release.parts import cut_into_parts
-from deploy.release.rabbitmq import refuse_changing_rabbitmq_name
 from deploy.release.service_files import ServiceFiles
 from deploy.release.service_ports import choose_service_check, needs_port_80, uses_apache
-from deploy.release.unit_file_mistakes import validate_unit_files
 from deploy.release.version_encryption import VERSION_FILE_NAME
+from deploy.review.project.configuration_warnings import ConfigurationFiles, review_configuration
+from deploy.review.project.containers import refuse_escaping_containers
+from deploy.review.project.declared_places import refuse_declared_places
+from deploy.review.project.likely_mistakes import LikelyMistakes, ShippedFile
+from deploy.review.project.migration_warnings import review_migrations
+from deploy.review.project.migration_wiring import validate_migration_wiring
+from deploy.review.project.rabbitmq import refuse_changing_rabbitmq_name
+from deploy.review.project.unit_file_mistakes import validate_unit_files
 from deploy.util.files import expand_user_path, format_json
 from deploy.util.spooled_files import SpooledFiles
 

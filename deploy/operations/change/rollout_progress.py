@@ -16,6 +16,7 @@ from deploy.operations.change.apply_release import (
 from deploy.operations.change.eligibility import describe_imminent_failback
 from deploy.operations.change.failing_standbys import FailingStandbys, describe_failing_standbys
 from deploy.operations.change.hidden_changes import HiddenChanges
+from deploy.review.cluster.shared_data import describe_directories_of_failed_version
 from deploy.status.explaining.failed_migration import find_rollout_remedy
 from deploy.status.explaining.hints import capitalize, find_remedy
 from deploy.status.explaining.lab_memory import (
@@ -27,7 +28,6 @@ from deploy.status.explaining.trial import describe_trial
 from deploy.status.explaining.unlisted_places import explain_refused_version
 from deploy.status.explaining.write_problems import list_write_problems
 from deploy.status.judging.cluster_view import ClusterView, Verdict, find_lagging_nodes
-from deploy.status.judging.shared_data import describe_directories_of_failed_version
 from deploy.status.judging.version_state import (
     VersionState,
     has_version_failed,

@@ -64,8 +64,8 @@ from deploy.release.version_encryption import (
     get_application_file_path,
     parse_checksums,
 )
+from deploy.review.cluster.refused_release import Refusal, find_refusal
 from deploy.state_dir import CACHED_RELEASE_FILE, StateDir
-from deploy.status.judging.refused_release import Refusal, find_refusal
 from deploy.status.judging.running_cluster import fetch_known_nodes
 from deploy.util.files import write_atomically
 from deploy.util.programs import require_program

@@ -27,11 +27,11 @@ from deploy.operations.stop_start.start_monitor import NodeWatch
 from deploy.release.edit import ReleaseEdit, drop_expired_directives, validate_may_sign
 from deploy.release.publish import Publication, SignedRelease
 from deploy.release.service_stop import get_service_stop
+from deploy.review.cluster.refused_release import validate_release_not_refused
+from deploy.review.cluster.upgrade_guard import validate_published_agent, validate_running_agents
 from deploy.status.explaining.hints import format_name_list
 from deploy.status.explaining.start_advice import VersionChoice, find_version_choice
-from deploy.status.judging.refused_release import validate_release_not_refused
 from deploy.status.judging.running_cluster import RunningCluster
-from deploy.status.judging.upgrade_guard import validate_published_agent, validate_running_agents
 from deploy.status.reading.fetch import (
     PARSE_ERRORS,
     ClusterEndpoints,

@@ -4,8 +4,8 @@ import re
 from collections.abc import Iterator
 from pathlib import PurePosixPath
 
-from deploy.release.configuration_warnings import ConfigurationFiles
-from deploy.release.unit_syntax import list_commands, split_commands
+from deploy.review.project.configuration_warnings import ConfigurationFiles
+from deploy.review.project.unit_syntax import list_commands, split_commands
 
 MIGRATION_COMMANDS = {
     "aerich": ("upgrade",),

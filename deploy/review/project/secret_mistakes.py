@@ -7,8 +7,8 @@ from fnmatch import fnmatchcase
 from deploy import CommandError
 from deploy.cluster.secret_files import find_secret_encoding_problem, read_present_secrets
 from deploy.cluster.settings import Settings
-from deploy.release.unit_syntax import list_setting_values
 from deploy.release.version_content import read_configuration_files
+from deploy.review.project.unit_syntax import list_setting_values
 
 CREDENTIAL_DIR = "/etc/credstore"
 EXPORT_PATTERN = re.compile(rb"[ \t]*export[ \t]+[A-Za-z_]\w*[ \t]*=")

@@ -9,7 +9,7 @@ from agent.service.dependency_table import STARTS_PROPERTIES
 from deploy import CommandError
 from deploy.cluster.service import Service
 from deploy.release.service_files import list_unit_file_names
-from deploy.release.unit_syntax import (
+from deploy.review.project.unit_syntax import (
     join_unit_lines,
     list_commands,
     list_setting_values,

@@ -5,8 +5,8 @@ from pathlib import Path
 
 from deploy import CommandError
 from deploy.cluster.service import UNIT_SUFFIXES, Service
-from deploy.release.configuration_warnings import ConfigurationFiles
 from deploy.release.service_files import convert_to_unix_text, list_unit_file_names
+from deploy.review.project.configuration_warnings import ConfigurationFiles
 
 
 def validate_unit_files(service: Service | None, files: ConfigurationFiles) -> None:

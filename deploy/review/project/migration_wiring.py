@@ -9,11 +9,11 @@ from pathlib import Path, PurePosixPath
 
 from agent.service.dependency_table import REQUIRES_PROPERTIES, STARTS_PROPERTIES
 from deploy.cluster.service import Service
-from deploy.release.configuration_warnings import MAX_CONFIGURATION_BYTES
-from deploy.release.migration_warnings import RECIPE_PROGRAM
 from deploy.release.service_files import ServiceFiles
 from deploy.release.service_ports import uses_apache
-from deploy.release.unit_syntax import join_unit_lines, list_setting_values
+from deploy.review.project.configuration_warnings import MAX_CONFIGURATION_BYTES
+from deploy.review.project.migration_warnings import RECIPE_PROGRAM
+from deploy.review.project.unit_syntax import join_unit_lines, list_setting_values
 
 RECIPE_LINK = "docs/recipes.md#create-and-migrate-the-database"
 SCRIPT_SIGNATURE = b"migrate_once.marks"

@@ -21,9 +21,9 @@ from agent.directories.layout import find_path_problem
 from agent.directories.path_rules import PLACEHOLDER_SUFFIXES
 from agent.version.install.units import UNIT_DIR
 from deploy import CommandError
-from deploy.release.migration_wiring import UNIT_FILE_PATTERN, read_small_files
 from deploy.release.service_files import ServiceFiles
-from deploy.release.unit_syntax import list_setting_values
+from deploy.review.project.migration_wiring import UNIT_FILE_PATTERN, read_small_files
+from deploy.review.project.unit_syntax import list_setting_values
 
 
 def refuse_declared_places(shipped: ServiceFiles, *, has_disk: bool) -> None:

@@ -12,9 +12,9 @@ from agent.version.install.accounts import derive_id
 from agent.version.install.units import UNIT_DIR
 from deploy import CommandError
 from deploy.release.directory_steps import format_node_command, format_steps
-from deploy.release.unit_syntax import list_setting_values
 from deploy.release.version_changes import Version
-from deploy.status.judging.shared_data import SharedData
+from deploy.review.cluster.shared_data import SharedData
+from deploy.review.project.unit_syntax import list_setting_values
 
 ROOT_USERS = ("root", "0")
 ALL_ACCESS = 0o7

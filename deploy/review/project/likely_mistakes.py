@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from agent.version.download.parts import PART_BYTES
 from deploy import CommandError
-from deploy.release.configuration_warnings import may_be_configuration
+from deploy.review.project.configuration_warnings import may_be_configuration
 from deploy.util.environment import quote_path
 
 PRIVATE_KEY_PATTERN = re.compile(

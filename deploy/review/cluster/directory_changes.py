@@ -19,14 +19,14 @@ from deploy.release.directory_steps import (
 )
 from deploy.release.service_stop import get_service_stop
 from deploy.release.version_changes import LocalVersion, Version
-from deploy.state_dir import StateDir
-from deploy.status.judging.running_cluster import RunningCluster
-from deploy.status.judging.shared_data import (
+from deploy.review.cluster.shared_data import (
     SharedData,
     describe_unlisted_directory,
     find_shared_data,
 )
-from deploy.status.judging.user_changes import refuse_lost_access, refuse_one_way_ownership
+from deploy.review.cluster.user_changes import refuse_lost_access, refuse_one_way_ownership
+from deploy.state_dir import StateDir
+from deploy.status.judging.running_cluster import RunningCluster
 from deploy.status.reading.node_view import NodeView
 
 

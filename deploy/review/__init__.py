@@ -1,0 +1,1 @@
+"""Checks a project before it is published, and refuses it or warns."""

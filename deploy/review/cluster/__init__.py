@@ -1,0 +1,1 @@
+"""The checks that compare a release with the running cluster."""

@@ -1,0 +1,1 @@
+"""The checks that need only the project's own files."""
