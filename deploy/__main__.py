@@ -18,7 +18,7 @@ lazy import click
 from deploy import CommandError
 from deploy.util.checkout import CHECKOUT_DIR
 lazy from agent import ConfigError
-lazy from deploy.azure.error_hints import expand_hint_commands
+lazy from deploy.azure.hints.error_hints import expand_hint_commands
 lazy from deploy.root_command import root_command
 lazy from deploy.status.explaining.lab_memory import explain_failed_lab_writes
 lazy from deploy.util.environment import (

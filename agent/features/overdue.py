@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Annotated, NamedTuple
 
 from agent.config.release import PATCH_WINDOW_SECONDS
-from agent.features.notification_state import NotificationState
+from agent.features.notifications.due_messages import NotificationState
 from agent.protocol.context import ClusterContext
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature, NodeFacts

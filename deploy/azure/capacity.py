@@ -11,7 +11,7 @@ from azure.core.exceptions import HttpResponseError
 
 from deploy import CommandError
 from deploy.azure.client import VmSize
-from deploy.azure.error_hints import list_tried_values
+from deploy.azure.hints.error_hints import list_tried_values
 from deploy.azure.image import VmImage, resolve_image
 from deploy.azure.inventory import AzureCluster, find_missing_resources
 from deploy.azure.resources import Body, has_allocation_failed

@@ -45,8 +45,8 @@ from azure.mgmt.storage.models import BlobServiceProperties, StorageAccountCreat
 
 from deploy import PROJECT_NAME, CommandError
 from deploy.azure.credentials import BLOB_DATA_ROLE_ID, CachingCredential, iter_credential_sources
-from deploy.azure.error_hints import find_error_hint, is_running_prove
 from deploy.azure.error_text import format_azure_error, get_error_code
+from deploy.azure.hints.error_hints import find_error_hint, is_running_prove
 from deploy.azure.policy import Violation, format_exemption_hint, parse_violations
 from deploy.azure.resources import (
     API_VERSIONS,

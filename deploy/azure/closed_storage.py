@@ -3,9 +3,9 @@
 A policy with the effect Modify changes a request instead of denying it, so Azure reports no error.
 """
 
-from deploy.azure.error_hints import is_running_prove
+from deploy.azure.hints.error_hints import is_running_prove
+from deploy.azure.hints.policy_hints import SUBNET_PLACEHOLDER, Fix, format_fixes
 from deploy.azure.inventory import AzureCluster
-from deploy.azure.policy_hints import SUBNET_PLACEHOLDER, Fix, format_fixes
 
 
 def find_closing_property(cluster: AzureCluster) -> str:

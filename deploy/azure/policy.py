@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from agent.util.clocks import format_utc
-from deploy.azure.error_hints import is_running_prove
 from deploy.azure.error_text import collapse_whitespace, get_object_list, parse_error_body
+from deploy.azure.hints.error_hints import is_running_prove
 from deploy.azure.resources import ResourceGroupScope
 from deploy.util.quoting import join_arguments
 

@@ -13,8 +13,8 @@ from rich.console import Console
 
 from deploy import CommandError
 from deploy.azure.client import AzureClient, AzureTarget, wait_for_operation
+from deploy.azure.hints.prove_hints import register_prove_hints
 from deploy.azure.inventory import AzureCluster
-from deploy.azure.prove_hints import register_prove_hints
 from deploy.azure.reconcile import Change
 from deploy.azure.temporary_group import TEMPORARY_GROUP_PREFIX, TEMPORARY_GROUP_TAG
 from deploy.cluster.plan import merge_address_ranges

@@ -10,7 +10,7 @@ import pytest
 
 from agent.config.release import load_current_release
 from agent.config.timing import derive_timing
-from agent.features.notification_state import (
+from agent.features.notifications.due_messages import (
     ALERT_DELAY_SECONDS,
     MAX_WEBHOOK_BACKOFF_SECONDS,
     create_notification_state,

@@ -5,7 +5,7 @@ tests/protocol/test_failed_jobs.py follows a failure from node to node.
 
 import pytest
 
-from agent.features.notification_state import ALERT_DELAY_SECONDS
+from agent.features.notifications.due_messages import ALERT_DELAY_SECONDS
 from agent.protocol.job_schedule import FailedRun, JobSchedule
 from agent.protocol.rank import Rank, Tier
 from agent.rules.job_tracking import drop_ended_failures

@@ -7,10 +7,10 @@ from itertools import cycle
 import pytest
 
 from agent.config.release import load_current_release
-from agent.features.availability_notifications import FALLBACK_DELAY_CYCLES
-from agent.features.notification_messages import describe_takeover
-from agent.features.notification_state import ALERT_DELAY_SECONDS, create_notification_state
-from agent.features.webhook import (
+from agent.features.notifications.availability import FALLBACK_DELAY_CYCLES
+from agent.features.notifications.due_messages import ALERT_DELAY_SECONDS, create_notification_state
+from agent.features.notifications.messages import describe_takeover
+from agent.features.notifications.webhook import (
     WebhookRefusedError,
     add_confirmation_parameter,
     format_webhook_payload,

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from agent.config.release import PATCH_WINDOW_SECONDS
-from agent.features.notification_messages import OVERDUE_TASK_DESCRIPTIONS
+from agent.features.notifications.messages import OVERDUE_TASK_DESCRIPTIONS
 from agent.features.overdue import (
     RECURRING_TASKS,
     UBUNTU_PRO_ATTACHMENT_PATH,

@@ -13,10 +13,10 @@ import pytest
 from agent.config.service_stop import ServiceStop
 from agent.data.record import DataRecord, RememberedPlace
 from agent.data.unlisted import UnlistedData, UnlistedPlace
-from agent.features.availability_notifications import AvailabilityMessage, AvailabilityState
 from agent.features.changed_installation import PackageRecord
-from agent.features.kill_notifications import ReportedKills
 from agent.features.killed_stop import KilledStop
+from agent.features.notifications.availability import AvailabilityMessage, AvailabilityState
+from agent.features.notifications.kills import ReportedKills
 from agent.protocol.directory_report import DirectoryReport
 from agent.protocol.job_schedule import FailedRun
 from agent.protocol.patch_trial import PatchTrial, PatchTrialFailure

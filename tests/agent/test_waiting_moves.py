@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from agent.features.notification_state import ALERT_DELAY_SECONDS
+from agent.features.notifications.due_messages import ALERT_DELAY_SECONDS
 from tests.agent.support.node_warnings import read_warnings
 from tests.agent.support.notifications import configure_webhook, list_messages, run_periods
 

@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 
-from deploy.azure.error_hints import ERROR_HINTS
+from deploy.azure.hints.error_hints import ERROR_HINTS
 from tests.azure.support.helpers import create_cluster
 from tests.azure.support.scenarios import SUBNET, add_existing_network
 from tests.support.messages import assert_names

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from deploy.azure.error_hints import ERROR_HINTS
+from deploy.azure.hints.error_hints import ERROR_HINTS
 from tests.azure.support.credentials import OTHER_TENANT
 from tests.azure.support.fake_azure.az import EXPIRED
 from tests.azure.support.fake_azure.azure import TENANT

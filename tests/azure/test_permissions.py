@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from deploy.azure.error_hints import ERROR_HINTS
+from deploy.azure.hints.error_hints import ERROR_HINTS
 from tests.azure.support.helpers import create_cluster, run_up
 from tests.azure.support.scenarios import VM_TYPE, read_documented_role, unregister_providers
 

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from deploy.azure.error_hints import ERROR_HINTS
+from deploy.azure.hints.error_hints import ERROR_HINTS
 from tests.azure.support.fake_azure.operator import NAME
 from tests.azure.support.helpers import SCOPE, run_up
 from tests.azure.support.scenarios import (

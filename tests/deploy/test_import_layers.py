@@ -48,7 +48,7 @@ LAYERS = {
     "fitness checks": ("agent.fitness", "agent.version.rollout.rollout_feature"),
     # The safety path ends here, so it cannot depend on the next two layers.
     "reports": ("agent.reporting",),
-    "optional features": ("agent.features",),
+    "optional features": ("agent.features", "agent.features.notifications"),
     "agent entry point": ("agent.loader",),
     "command utilities": ("deploy", "deploy.util"),
     "programs that are sent to a node": ("deploy.node_programs",),
@@ -65,7 +65,7 @@ LAYERS = {
     "status: judging": ("deploy.status.judging", "deploy.review.cluster"),
     "status: history": ("deploy.status.history",),
     "publishing a release": ("deploy.publishing",),
-    "back ends": ("deploy.azure", "deploy.lab", "deploy.lab.variants"),
+    "back ends": ("deploy.azure", "deploy.azure.hints", "deploy.lab", "deploy.lab.variants"),
     "display": ("deploy.display",),
     "workflows: access to the nodes": ("deploy.operations", "deploy.operations.nodes"),
     "workflows: Azure": ("deploy.operations.azure",),

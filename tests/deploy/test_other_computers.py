@@ -16,7 +16,7 @@ import pytest
 
 from deploy import CommandError
 from deploy.azure.az_cli import get_default_subscription
-from deploy.azure.error_hints import expand_hint_commands
+from deploy.azure.hints.error_hints import expand_hint_commands
 from deploy.release.signing import (
     decrypt_text,
     encrypt_text,

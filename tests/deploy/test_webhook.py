@@ -5,7 +5,7 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from agent.features.notifications import WEBHOOK_URL_PATTERN
+from agent.features.notifications.notifier import WEBHOOK_URL_PATTERN
 from agent.update.release_client import decrypt_with_keys
 from deploy.cli.plan import plan_command
 from deploy.cluster.settings import Settings

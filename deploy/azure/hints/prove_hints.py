@@ -14,9 +14,7 @@ from deploy.azure.capacity import (
     propose_region,
     propose_size,
 )
-from deploy.azure.inventory import AzureCluster
-from deploy.azure.policy import Violation, format_exemption_hint
-from deploy.azure.policy_hints import (
+from deploy.azure.hints.policy_hints import (
     TAG_FIELD_PATTERN,
     VM_SIZE_FIELD,
     Fix,
@@ -24,6 +22,8 @@ from deploy.azure.policy_hints import (
     find_size_fix,
     find_tag_fix,
 )
+from deploy.azure.inventory import AzureCluster
+from deploy.azure.policy import Violation, format_exemption_hint
 
 
 def register_prove_hints(cluster: AzureCluster) -> None:

@@ -18,7 +18,7 @@ from deploy.azure.capacity import (
     propose_region,
     propose_size,
 )
-from deploy.azure.error_hints import list_tried_values
+from deploy.azure.hints.error_hints import list_tried_values
 from deploy.azure.inventory import AzureCluster
 from deploy.azure.policy import Violation, format_exemption_hint
 from deploy.cluster.plan import parse_tag

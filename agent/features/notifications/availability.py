@@ -7,7 +7,7 @@ do not hear that it has succeeded.
 
 from typing import Annotated, NamedTuple
 
-from agent.features.notification_messages import describe_takeover
+from agent.features.notifications.messages import describe_takeover
 from agent.protocol.sent_notification import SentNotification
 from agent.reporting.failed_rollout import find_failed_rollout
 from agent.reporting.outages import (

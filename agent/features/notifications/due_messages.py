@@ -9,18 +9,18 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from typing import Annotated, NamedTuple
 
-from agent.features.availability_notifications import (
+from agent.features.notifications.availability import (
     AvailabilityState,
     mark_message_delivered,
     update_availability_state,
 )
-from agent.features.kill_notifications import (
+from agent.features.notifications.kills import (
     ReportedKills,
     add_reported_kill,
     describe_unreported_kill,
     forget_kills_after_outage,
 )
-from agent.features.notification_messages import (
+from agent.features.notifications.messages import (
     AGENT_ROLLBACK_TOPIC,
     NO_REDUNDANCY_TOPIC,
     REDUNDANCY_RESTORED_TOPIC,

@@ -13,8 +13,7 @@ from collections.abc import Sequence
 import requests
 
 from agent.config.keys import read_keys
-from agent.features.kill_notifications import ReportedKills
-from agent.features.notification_state import (
+from agent.features.notifications.due_messages import (
     NotificationState,
     create_notification_state,
     is_waiting_to_retry,
@@ -24,7 +23,12 @@ from agent.features.notification_state import (
     share_last_notification,
     update_notification_state,
 )
-from agent.features.webhook import WebhookRefusedError, deliver_to_webhook, format_webhook_payload
+from agent.features.notifications.kills import ReportedKills
+from agent.features.notifications.webhook import (
+    WebhookRefusedError,
+    deliver_to_webhook,
+    format_webhook_payload,
+)
 from agent.protocol.context import ClusterContext
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature

@@ -1,0 +1,1 @@
+"""Suggests what the operator can do about an error of Azure."""
