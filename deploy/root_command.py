@@ -23,9 +23,9 @@ lazy from deploy.cli import (
     publish,
     recover,
     roles,
-    service,
     shell,
     status,
+    stop_and_start,
 )
 lazy from deploy.prove.cli import prove_command
 
@@ -102,9 +102,9 @@ COMMAND_LOADERS: dict[str, Callable[[], click.Command]] = {
     "recover": lambda: recover.recover_command,
     "run": lambda: shell.run_command,
     "shell": lambda: shell.shell_command,
-    "start": lambda: service.start_command,
+    "start": lambda: stop_and_start.start_command,
     "status": lambda: status.status_command,
-    "stop": lambda: service.stop_command,
+    "stop": lambda: stop_and_start.stop_command,
     "switchover": lambda: roles.switchover_command,
     "undrain": lambda: roles.undrain_command,
     "user-data": lambda: node_files.user_data_command,

@@ -1,7 +1,7 @@
 """Pass from the agent to disk.py which nodes have files in a directory that is not shared yet.
 
 A node that installs a version with a new directory asks its peers in its heartbeats
-(agent/features/new_directories.py). The file exists only while some node is asking.
+(agent/features/directory_survey.py). The file exists only while some node is asking.
 """
 
 import contextlib

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from agent.features.periodic_check import PeriodicCheck
 from agent.rules.effects import CycleResult
-from agent.update.install import find_apache_config_error
+from agent.update.install_agent import find_apache_config_error
 from agent.util.node_warning import NodeWarning
 
 

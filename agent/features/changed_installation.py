@@ -15,7 +15,7 @@ from typing import Annotated, Any, NamedTuple
 from agent.data.listed_places import EVERYWHERE
 from agent.directories.conf import read_directories_conf
 from agent.features.periodic_check import PeriodicCheck
-from agent.packages.inventory import (
+from agent.packages.service_packages import (
     read_database_version,
     read_listed_packages,
     read_service_packages,

@@ -16,7 +16,7 @@ from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.service.diagnostics import describe_auxiliary_failure
 from agent.service.job_journal import JOURNAL_TIMEOUT_SECONDS, MAX_JOURNAL_ENTRIES
-from agent.service.status import ServiceState, UnsteadyUnit
+from agent.service.service_status import ServiceState, UnsteadyUnit
 from agent.util.node_warning import NodeWarning
 from agent.util.programs import run_program
 from agent.util.state_file import StateFile

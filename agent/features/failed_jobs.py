@@ -19,7 +19,7 @@ from agent.service.diagnostics import describe_auxiliary_failure
 from agent.service.job_journal import find_good_runs
 from agent.service.query import refresh_service_status
 from agent.service.records import known_units
-from agent.service.status import ServiceState, ServiceStatus, UnclearRun
+from agent.service.service_status import ServiceState, ServiceStatus, UnclearRun
 from agent.util.background import BackgroundWorker
 from agent.util.clocks import format_utc
 from agent.util.json_codec import read_json

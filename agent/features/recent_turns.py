@@ -10,7 +10,7 @@ from agent.protocol.state import STARTING_OR_SERVING, RolePhase
 from agent.reporting.outages import find_serving_node
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
-from agent.service.status import ServiceStatus
+from agent.service.service_status import ServiceStatus
 from agent.util.node_warning import NodeWarning
 from agent.util.state_file import StateFile
 

@@ -22,9 +22,9 @@ from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
 from agent.runtime.takeover import add_takeover_blocker
 from agent.service.records import linked_units, list_pause_files
-from agent.service.status import ServiceState
+from agent.service.service_status import ServiceState
 from agent.service.systemd import DISK_UNIT
-from agent.util.commands import run_command
+from agent.util.bounded_commands import run_command
 from agent.util.http_types import RequestError
 from agent.util.node_warning import NodeWarning
 from agent.util.systemctl import run_systemd_command

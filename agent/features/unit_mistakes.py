@@ -12,7 +12,7 @@ from agent.service.dropped_units import list_dropped_units
 from agent.service.records import enabled_units, has_cluster_drop_in, known_units, linked_units
 from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT, show_units
 from agent.service.unit_files import resolve_unit_alias, scan_units_part_of
-from agent.util.commands import run_command
+from agent.util.bounded_commands import run_command
 from agent.util.files import read_optional_text
 from agent.util.http_types import RequestError
 from agent.util.node_warning import PUBLISH_COMMAND, NodeWarning

@@ -8,8 +8,8 @@ import time
 from collections.abc import Iterator
 
 from agent.packages.dpkg_database import is_dpkg_locked, read_last_change_time
-from agent.packages.inventory import read_service_packages
 from agent.packages.repair import PACKAGE_REPAIR_COMMAND
+from agent.packages.service_packages import read_service_packages
 from agent.protocol.context import ClusterContext
 from agent.protocol.state import STARTING_OR_SERVING
 from agent.rules.effects import CycleResult

@@ -16,7 +16,7 @@ from agent.service.records import (
     linked_units,
     list_pause_files,
 )
-from agent.service.status import ManagedUnit
+from agent.service.service_status import ManagedUnit
 from agent.service.systemd import show_units
 from agent.util.background import BackgroundWorker
 from agent.util.files import read_optional_text, write_atomic

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Annotated, NamedTuple
 
 from agent.packages.dpkg_database import InstalledPackage, find_file_list
-from agent.packages.inventory import read_service_packages
+from agent.packages.service_packages import read_service_packages
 from agent.util.os_release import read_os_release
 from agent.util.paths import Paths
 

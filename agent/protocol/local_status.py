@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from agent.protocol.job_schedule import JobSchedule
-from agent.protocol.patch_trial import PatchTrialFailure
+from agent.protocol.patch_trial_record import PatchTrialFailure
 from agent.protocol.rollout import NO_VERSION_INSTALLED, RolloutStep
 from agent.protocol.rollout_reason import RolloutReason
 from agent.protocol.sent_notification import SentNotification

@@ -11,7 +11,7 @@ from pathlib import Path
 from agent.directories.conf import list_shared_directories
 from agent.service.records import known_units
 from agent.service.systemd import ACTIVE_TARGET
-from agent.util.commands import run_command
+from agent.util.bounded_commands import run_command
 from agent.util.http_types import RequestError
 from agent.util.paths import Paths
 from agent.version.install.cron_jobs import (

@@ -6,7 +6,7 @@ from agent.protocol.context import ClusterContext
 from agent.protocol.job_schedule import FailedRun, JobSchedule
 from agent.protocol.state import ElectionState
 from agent.rules.observation import Observation
-from agent.service.status import JobResult, ServiceState, ServiceStatus, TimerDeadline
+from agent.service.service_status import JobResult, ServiceState, ServiceStatus, TimerDeadline
 
 MIN_LOST_RUN_WARNING_SECONDS = 10
 """A job may succeed right after a failover. The web hook needs this long to pass the loss on."""

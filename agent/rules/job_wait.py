@@ -13,7 +13,7 @@ from agent.protocol.state import ElectionState, JobWait, RolePhase
 from agent.rules.job_tracking import advance_due_times
 from agent.rules.observation import CycleView, Observation
 from agent.rules.ranking import is_handover_urgent, is_vm_interruption_due
-from agent.service.status import ServiceState, TimerDeadline
+from agent.service.service_status import ServiceState, TimerDeadline
 
 MAX_JOB_WAIT_SECONDS = 3600.0
 """After this time, a requested move interrupts the running jobs, and a failback warns."""

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from agent.protocol.marker import Marker
-from agent.service.status import ServiceStatus
+from agent.service.service_status import ServiceStatus
 from agent.util.http_types import HttpResponse
 from agent.util.reason import Reason
 

@@ -18,7 +18,12 @@ starts the updates. `has_good_peer` and `track_outage` describe the exceptions t
 from agent.protocol.context import ClusterContext
 from agent.protocol.local_status import UpdateKind
 from agent.protocol.marker import Marker, Markers
-from agent.protocol.patch_trial import ActivePeer, PatchTrial, PatchTrialFailure, PeerCondition
+from agent.protocol.patch_trial_record import (
+    ActivePeer,
+    PatchTrial,
+    PatchTrialFailure,
+    PeerCondition,
+)
 from agent.protocol.rank import Tier
 from agent.protocol.rollout import APPLICATION_FAULT_CODES, APPLICATION_TRIAL_SECONDS
 from agent.protocol.state import RolePhase

@@ -53,9 +53,9 @@ from agent.runtime.peer_client import PeerClient, format_node_url
 from agent.runtime.start_watch import START_WATCH_TASK, begin_start_watch, complete_start_watch
 from agent.runtime.systemd_waits import START_TIMEOUT_REASON, SYSTEMD_WAIT_REASON, SYSTEMD_WAITS
 from agent.service.controller import ServiceController
+from agent.service.service_status import ServiceState
 from agent.service.start import was_start_accepted
-from agent.service.status import ServiceState
-from agent.update.trial import RELEASE_CHECK_TASK
+from agent.update.agent_trial import RELEASE_CHECK_TASK
 from agent.util.background import BackgroundWorker
 from agent.util.clocks import read_raw_clock
 from agent.util.containment import contain

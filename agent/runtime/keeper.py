@@ -11,7 +11,7 @@ import time
 
 from agent.service.query import refresh_service_status
 from agent.service.records import known_units
-from agent.service.status import INACTIVE_STATES, ServiceState
+from agent.service.service_status import INACTIVE_STATES, ServiceState
 from agent.service.systemd import STOP_UNIT
 from agent.update.embedded_files import EMBEDDED_FILES
 from agent.util.clocks import read_boot_clock, read_raw_clock

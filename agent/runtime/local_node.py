@@ -17,10 +17,10 @@ from agent.runtime.local_context import (
     refresh_local_service,
     should_hand_over_for_shutdown,
 )
-from agent.update.install import find_outdated_files
-from agent.update.manifest import find_edited_file_warning
+from agent.update.agent_trial import UPDATE_TASK, find_build_rejection
+from agent.update.created_files import find_edited_file_warning
+from agent.update.install_agent import find_outdated_files
 from agent.update.os_patching import apply_patch_progress, read_patch_progress
-from agent.update.trial import UPDATE_TASK, find_build_rejection
 from agent.util.containment import contain
 from agent.util.paths import Paths
 

@@ -5,8 +5,8 @@ import time
 from agent.runtime.executor import EffectExecutor
 from agent.runtime.keeper import ensure_keeper, is_keeper_stopping, write_lease_deadlines
 from agent.service.loaded_units import LOADED_UNITS
+from agent.update.agent_trial import fail_trial_on_file_conflict
 from agent.update.os_patching import read_patch_progress
-from agent.update.trial import fail_trial_on_file_conflict
 from agent.util.background import BackgroundWorker
 from agent.util.clocks import read_raw_clock
 from agent.util.systemd_queue import SYSTEMD_QUEUE

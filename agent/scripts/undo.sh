@@ -2,7 +2,7 @@
 # undo.service runs it as root, without arguments. It works on a full disk. It is safe to interrupt at any line, because
 # the list is removed last and the next start repeats everything.
 #
-# The agent (agent/update/trial.py) prepares these files in /etc/bootstrap/undo:
+# The agent (agent/update/agent_trial.py) prepares these files in /etc/bootstrap/undo:
 #
 #     list       The paths to restore, one per line.
 #     before/    The previous files, under their full paths. A path that is missing here is to be removed.

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
-from agent.service.status import UnclearRun
+from agent.service.service_status import UnclearRun
 from agent.util.programs import run_program
 
 JOURNAL_TIMEOUT_SECONDS = 10

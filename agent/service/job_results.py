@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from agent.service.jobs import Jobs
 from agent.service.records import read_managed_units
-from agent.service.status import JobResult, UnclearRun
+from agent.service.service_status import JobResult, UnclearRun
 from agent.service.systemd import (
     ACTIVE_ENTER,
     ACTIVE_EXIT,

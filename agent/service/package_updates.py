@@ -10,7 +10,7 @@ from datetime import datetime
 from pathlib import Path
 
 from agent.packages.dpkg_database import HALF_INSTALLED_STATES, is_dpkg_locked
-from agent.packages.inventory import read_service_packages
+from agent.packages.service_packages import read_service_packages
 from agent.service.records import PackageUpdate
 from agent.service.systemd import INACTIVE_ENTER, Units, sentinel_name
 from agent.service.unit_state import stop_requested_at

@@ -12,10 +12,10 @@ from agent.protocol.marker import remove_markers
 from agent.service.dropped_units import list_dropped_units
 from agent.service.query import refresh_service_status
 from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT
-from agent.update.install import get_apache_instance, list_boot_units
-from agent.update.manifest import is_file_unmodified, list_state_files, read_owned_files
+from agent.update.created_files import is_file_unmodified, list_state_files, read_owned_files
+from agent.update.install_agent import get_apache_instance, list_boot_units
 from agent.update.render_files import DEDICATED_APACHE_UNUSED_DIRS
-from agent.util.commands import run_logged_command
+from agent.util.bounded_commands import run_logged_command
 from agent.util.files import read_optional_text
 from agent.util.paths import DROPPED_DROP_IN, Paths
 

@@ -10,9 +10,9 @@ from hashlib import sha256
 from typing import Any, NamedTuple
 
 from deploy.azure.diff import merge_objects
-from deploy.azure.disk import add_shared_disk
 from deploy.azure.immutable_settings import ImmutableSettings
 from deploy.azure.inventory import build_settings_tags
+from deploy.azure.managed_disk import add_shared_disk
 from deploy.azure.resources import (
     OWNER_TAG,
     RESOURCE_TYPES,

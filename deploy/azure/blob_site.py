@@ -10,7 +10,7 @@ from azure.storage.blob import ContainerClient, ContentSettings, ExponentialRetr
 
 from deploy import CommandError
 from deploy.azure.client import retry_transient_errors
-from deploy.release.publish import SiteFile, UploadReporter, compute_md5, ignore_progress
+from deploy.release.site_releases import SiteFile, UploadReporter, compute_md5, ignore_progress
 
 WEB_CONTAINER_NAME = "$web"
 """The container that a static website serves.

@@ -44,7 +44,6 @@ from azure.mgmt.storage import StorageManagementClient
 from azure.mgmt.storage.models import BlobServiceProperties, StorageAccountCreateParameters
 
 from deploy import PROJECT_NAME, CommandError
-from deploy.azure.credentials import BLOB_DATA_ROLE_ID, CachingCredential, iter_credential_sources
 from deploy.azure.error_text import format_azure_error, get_error_code
 from deploy.azure.hints.error_hints import find_error_hint, is_running_prove
 from deploy.azure.policy import Violation, format_exemption_hint, parse_violations
@@ -58,6 +57,7 @@ from deploy.azure.resources import (
     get_provisioning_state,
 )
 from deploy.azure.response_check import ResponseCheckPolicy, translate_decode_errors
+from deploy.azure.sign_in import BLOB_DATA_ROLE_ID, CachingCredential, iter_credential_sources
 
 POLL_INTERVAL_SECONDS = 1.0
 """The interval for polling a long-running operation, unless Azure sends Retry-After."""

@@ -2,8 +2,8 @@
 
 from agent.config.identity import SHARED_DISK_NAME
 from deploy import CommandError
-from deploy.azure.disk import get_data_disks_by_lun
 from deploy.azure.inventory import AzureCluster
+from deploy.azure.managed_disk import get_data_disks_by_lun
 
 ADDED_DISK_TAG = "shared-disk"
 """Marks the resource group of a cluster that got its disk later.

@@ -4,8 +4,8 @@ from collections.abc import Iterable
 
 from deploy import CommandError
 from deploy.azure.client import AzureClient
-from deploy.azure.disk import is_shared_disk
 from deploy.azure.inventory import has_owner_tag
+from deploy.azure.managed_disk import is_shared_disk
 from deploy.azure.resources import PRIVATE_ENDPOINT_NICS, RESOURCE_TYPES, Body
 
 MANAGED_TYPES = frozenset(

@@ -14,7 +14,7 @@ from deploy.cluster.settings import Settings, load_settings
 from deploy.display.console import create_plain_console
 from deploy.operations.change.apply_release import EXIT_NOT_APPLIED, ClusterSession
 from deploy.operations.change.verdict import wait_after_deployment
-from deploy.release.publish import Publication
+from deploy.release.site_releases import Publication
 from deploy.state_dir import get_state_dir
 lazy from deploy.azure.client import AzureTarget
 lazy from deploy.operations.azure import workflows

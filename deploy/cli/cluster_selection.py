@@ -23,8 +23,8 @@ from deploy.state_dir import StateDir, get_state_dir
 from deploy.util.environment import can_run_lab, get_program_command, quote_path
 from deploy.util.quoting import join_arguments
 lazy from deploy.operations.change.apply_release import ClusterSession
-lazy from deploy.release.publish import load_cached_release
 lazy from deploy.release.signing import RECOVER_HINT
+lazy from deploy.release.site_releases import load_cached_release
 
 CLUSTER_ENV_VAR = "ACTIVE_PASSIVE_CLUSTER"
 CLUSTER_OPTION_HELP = (

@@ -8,11 +8,11 @@ import click
 from deploy.cli.cluster_selection import release_options
 from deploy.cli.options import PATH_TYPE, leave_data_option
 from deploy.operations.change.apply_release import ClusterSession, require_root_for_lab
-from deploy.operations.drill.failover import run_drill
-from deploy.operations.drill.report import (
+from deploy.operations.drill.drill_report import (
     format_report_lines,
     render_report_html,
 )
+from deploy.operations.drill.failover import run_drill
 from deploy.util.files import write_atomically
 
 EXIT_DRILL_FAILED = 1

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from agent.config.keys import read_key
+from agent.config.cluster_keys import read_key
 from agent.config.release import Release
 from deploy import CommandError
 from deploy.cli.cluster_selection import get_state_root
@@ -17,7 +17,7 @@ from deploy.cloud_init import embeds_setup_files, render_user_data
 from deploy.cluster.omitted_settings import refuse_omitted_settings
 from deploy.cluster.plan import build_plan
 from deploy.cluster.settings import LOADER_CONF_SETTINGS, Settings, load_settings
-from deploy.operations.change.omitted_settings import guess_unknown_port, review_omitted_settings
+from deploy.operations.change.settings_in_release import guess_unknown_port, review_omitted_settings
 from deploy.operations.publish.user_data import open_cluster_for_node
 from deploy.release.edit import (
     RELEASE_CLUSTER_SETTINGS,

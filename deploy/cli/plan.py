@@ -16,9 +16,9 @@ from deploy.cluster.settings import load_settings
 from deploy.display.console import create_plain_console
 from deploy.display.plan import print_plan
 from deploy.lab import LOAD_BALANCER_IP
-from deploy.operations.change.omitted_settings import validate_planned_settings
-from deploy.release.publish import load_cached_release
+from deploy.operations.change.settings_in_release import validate_planned_settings
 from deploy.release.published_secrets import review_secrets
+from deploy.release.site_releases import load_cached_release
 from deploy.release.version_content import build_application_files
 from deploy.state_dir import apply_saved_region, get_state_dir
 from deploy.status.judging.running_cluster import RunningCluster

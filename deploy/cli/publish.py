@@ -27,7 +27,7 @@ from deploy.operations.publish.to_cluster import (
     publish_to_cluster,
 )
 from deploy.operations.publish.to_directory import publish_to_directory
-from deploy.release.publish import DirectorySite
+from deploy.release.site_releases import DirectorySite
 
 
 @click.command("publish")

@@ -27,7 +27,7 @@ from deploy.operations.keys.recover import (
 from deploy.operations.publish.join import parse_balancer_address
 from deploy.release.edit import validate_may_sign
 from deploy.state_dir import get_state_dir
-from deploy.util.programs import require_program
+from deploy.util.missing_programs import require_program
 lazy from deploy.operations.azure import workflows
 
 

@@ -11,7 +11,7 @@ from agent.directories.path_rules import MOUNT_POINT
 from deploy import CommandError
 from deploy.cli.cluster_selection import cluster_option
 from deploy.cli.options import DURATION_TYPE
-from deploy.lab.state import require_root_and_tools
+from deploy.lab.lab_record import require_root_and_tools
 from deploy.node_programs import one_off_program
 from deploy.operations.nodes.access import (
     EXIT_SSH_FAILED,

@@ -8,7 +8,7 @@ from rich.progress import Progress
 
 from deploy.display.console import create_plain_console
 from deploy.display.status import create_progress_display
-from deploy.release.publish import UploadReporter
+from deploy.release.site_releases import UploadReporter
 
 UPLOAD_LABEL = "Uploading"
 BAR_COLUMNS = 30

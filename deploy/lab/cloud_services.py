@@ -24,14 +24,14 @@ from deploy.lab import (
     process,
 )
 from deploy.lab.container import Container
-from deploy.lab.mounts import mount_overlay
+from deploy.lab.lab_mounts import mount_overlay
 from deploy.lab.network import FABRIC_NAMESPACE, describe_foreign_route
 from deploy.state_dir import SITE_DIR_NAME
 from deploy.status.reading.fetch import fetch_url
 from deploy.util.files import write_atomically
 
 LAB_SITE_DIR = LAB_STATE_DIR / SITE_DIR_NAME
-"""The web site's document root, which `deploy.release.publish` fills."""
+"""The web site's document root, which `deploy.release.site_releases` fills."""
 
 HAPROXY_STATS_PORT = 8404
 HAPROXY_STATS_URL = f"http://{LOAD_BALANCER_IP}:{HAPROXY_STATS_PORT}/stats;csv"

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from deploy import CommandError
 from deploy.lab import LAB_STATE_DIR, process
-from deploy.lab.mounts import unmount_and_remove
+from deploy.lab.lab_mounts import unmount_and_remove
 from deploy.lab.network import NAME_PREFIX
 
 INIT_TIMEOUT_SECONDS = 10.0

@@ -6,9 +6,9 @@ from pathlib import Path
 
 from deploy import CommandError
 from deploy.cluster.plan import Node, Plan
-from deploy.lab import container, disk, network, packages, process
+from deploy.lab import container, lab_disk, network, package_cache, process
 from deploy.lab.container import Container
-from deploy.lab.mounts import mount_overlay
+from deploy.lab.lab_mounts import mount_overlay
 from deploy.lab.variants import customized_host, qemu
 from deploy.util.files import ensure_directory, write_atomically
 
@@ -66,7 +66,7 @@ def install_container(
     if is_new and customizations:
         customized_host.apply_customizations(guest.root, customizations)
     write_seed(guest.root / NOCLOUD_SEED_DIR, node.name, user_data)
-    packages.configure_apt(guest.root)
+    package_cache.configure_apt(guest.root)
 
 
 def install_vm(
@@ -79,7 +79,7 @@ def install_vm(
     layer = qemu.write_overlay_layer(guest, plan, node)
     write_hosts_file(layer, plan.nodes)
     write_seed(layer / NOCLOUD_SEED_DIR, node.name, user_data)
-    packages.configure_apt(layer)
+    package_cache.configure_apt(layer)
     if customizations:
         customized_host.apply_customizations(layer, customizations)
     qemu.create_vm(guest, node, boot_dir)
@@ -119,7 +119,7 @@ def power_on(node: Node) -> None:
         "--capability=CAP_NET_ADMIN",
         "--system-call-filter=@keyring",
         f"--bind={images}:/var/lib/containers",
-        *disk.list_container_disk_options(),
+        *lab_disk.list_container_disk_options(),
     ]
     container.start_container(guest, "--boot", *options)
 

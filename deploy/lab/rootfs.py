@@ -16,7 +16,7 @@ lazy import fcntl
 from agent.util.files import read_optional_text
 from deploy import CommandError
 from deploy.lab import LAB_CACHE_DIR
-from deploy.lab.mounts import unmount_and_remove
+from deploy.lab.lab_mounts import unmount_and_remove
 from deploy.lab.process import read_log_tail, run_checked
 from deploy.lab.proxy import COPY_APT_PROXY_HOOK, build_download_environment
 from deploy.util.files import ensure_directory

@@ -11,10 +11,10 @@ from typing import NamedTuple
 from agent.config.timing import Timing, compute_max_failover_seconds, derive_timing
 from deploy.cluster.settings import Settings
 from deploy.operations.change.apply_release import ClusterSession
+from deploy.operations.drill.drill_report import DrillMove, DrillReport, list_anomalies
 from deploy.operations.drill.failover import run_drill
-from deploy.operations.drill.report import DrillMove, DrillReport, list_anomalies
-from deploy.prove.client import fetch_responding_node, poll_in_background
 from deploy.prove.node_checks import BALANCER_LAG_LIMIT_SECONDS
+from deploy.prove.observers import fetch_responding_node, poll_in_background
 from deploy.prove.report import Finding
 from deploy.prove.temporary_cluster import TemporaryCluster
 

@@ -13,9 +13,9 @@ import click
 from agent.util.json_codec import to_json
 from deploy.cli.roles import order_command
 from deploy.prove import node_checks
-from deploy.prove.client import fetch_responding_node, poll_on_persistent_connection
 from deploy.prove.drills import is_faster_than_lease_expiry, judge_drill, observe_drill
 from deploy.prove.node_checks import fetch_boot_ids, get_active_term, require_ready_cluster
+from deploy.prove.observers import fetch_responding_node, poll_on_persistent_connection
 from deploy.prove.report import CheckSkippedError, Finding
 from deploy.prove.temporary_cluster import TemporaryCluster
 from deploy.status.judging.cluster_view import ClusterView, fetch_cluster_view, poll_cluster_views

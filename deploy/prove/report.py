@@ -8,7 +8,7 @@ from functools import partial
 from html import escape
 from typing import Annotated, Any, NamedTuple
 
-from deploy.operations.drill.report import REPORT_CSS
+from deploy.operations.drill.drill_report import REPORT_CSS
 
 PRIVATE_KEYS = frozenset(
     ["tags", "osProfile", "customData", "signed_by", "asked", "allowed_signers", "cluster"]

@@ -6,13 +6,13 @@ from pathlib import Path
 from agent.config.release import Release
 from deploy import CommandError
 from deploy.release.edit import WEBHOOK_URL_PATTERN
-from deploy.release.publish import (
+from deploy.release.signing import compute_key_fingerprint, decrypt_text
+from deploy.release.site_releases import (
     MAX_SCANNED_GENERATIONS,
     ReleaseSite,
     get_release_path,
     read_unverified_release,
 )
-from deploy.release.signing import compute_key_fingerprint, decrypt_text
 from deploy.release.version_encryption import decrypt_checksums
 from deploy.util.files import read_text_file
 

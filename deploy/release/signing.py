@@ -25,7 +25,7 @@ from pathlib import Path
 from deploy import PROJECT_NAME, CommandError
 from deploy.util.environment import can_run_lab, quote_path
 from deploy.util.files import expand_user_path, read_text_file, write_atomically
-from deploy.util.programs import describe_missing_program, format_program_hint
+from deploy.util.missing_programs import describe_missing_program, format_program_hint
 
 SIGNER_PRINCIPAL = "operator"
 SIGNING_TIMEOUT_SECONDS = 120.0

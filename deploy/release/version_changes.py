@@ -24,8 +24,8 @@ from agent.version.install.description import (
 from deploy.cluster.service import Service
 from deploy.release.directory_steps import is_below
 from deploy.release.parts import merge_digests_of_parts
-from deploy.release.publish import ReleaseSite
 from deploy.release.signing import ENCRYPTION_OVERHEAD_BYTES, run_openssl_enc
+from deploy.release.site_releases import ReleaseSite
 from deploy.release.version_encryption import (
     decrypt_checksums,
     decrypt_secrets,

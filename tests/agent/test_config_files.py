@@ -7,12 +7,12 @@ import pytest
 
 from agent import ConfigError
 from agent.config import nodes_info
-from agent.config.keys import read_key
+from agent.config.cluster_keys import read_key
 from agent.config.settings import AgentSettings, read_agent_settings
 from agent.config.timing import MAX_CLOCK_DRIFT, MAX_CLOCK_SLEW, derive_timing
 from agent.reporting.failure_status import format_public_error
 from agent.runtime.effective_settings import load_effective_settings
-from agent.update.install import replace_conf_values
+from agent.update.install_agent import replace_conf_values
 from agent.util.paths import Paths
 from tests.agent.support.agent_source import SOURCE, insert_after_definition
 from tests.support.messages import assert_names

@@ -14,7 +14,7 @@ from agent.protocol.local_status import ApplicationStatus
 from agent.protocol.rollout import UNPROVEN_VERSION, RolloutState, RolloutStep
 from agent.service.evaluate import evaluate_service
 from agent.service.records import ServiceRecord
-from agent.service.status import UnsteadyUnit
+from agent.service.service_status import UnsteadyUnit
 from agent.service.systemd import ACTIVE_ENTER, ACTIVE_TARGET, STOP_UNIT, Unit
 from agent.version.rollout.node_progress import ApplicationState
 from agent.version.rollout.version_trial import detect_crashing_unit

@@ -11,7 +11,7 @@ from agent.protocol.rank import Rank, Tier
 from agent.rules.job_tracking import drop_ended_failures
 from agent.service.evaluate import evaluate_service
 from agent.service.records import ServiceRecord
-from agent.service.status import JobResult
+from agent.service.service_status import JobResult
 from agent.service.systemd import (
     ACTIVE_ENTER,
     ACTIVE_TARGET,

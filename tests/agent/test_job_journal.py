@@ -6,7 +6,7 @@ tests/lab/test_job_results.py has the real journal.
 import pytest
 
 from agent.service.job_journal import find_good_runs
-from agent.service.status import UnclearRun
+from agent.service.service_status import UnclearRun
 from tests.agent.support.fake_systemd import write_program
 from tests.support.job_journal import ENTRIES_BY_KIND_OF_RUN, format_journal
 

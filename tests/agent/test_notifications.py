@@ -18,7 +18,7 @@ from agent.features.notifications.webhook import (
 )
 from agent.protocol.rank import Rank, Tier
 from agent.reporting.outages import LONG_OUTAGE_SECONDS
-from agent.update.trial import MAX_TRIAL_ATTEMPTS
+from agent.update.agent_trial import MAX_TRIAL_ATTEMPTS
 from agent.util.http_client import create_session
 from agent.util.http_types import RequestError
 from tests.agent.support.fake_clock import LONG

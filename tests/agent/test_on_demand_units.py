@@ -6,7 +6,7 @@ from agent.service.evaluate import evaluate_service
 from agent.service.kill_list import begin_kill_list
 from agent.service.query import relevant_unit_names
 from agent.service.records import ServiceRecord, known_units
-from agent.service.status import ServiceState
+from agent.service.service_status import ServiceState
 from agent.service.systemd import (
     ACTIVE_ENTER,
     ACTIVE_TARGET,

@@ -13,7 +13,7 @@ import pytest
 
 from agent.features.changed_installation import find_restore_command, list_edited_files
 from agent.features.differing_nodes import find_software_differences
-from agent.packages.inventory import read_service_packages
+from agent.packages.service_packages import read_service_packages
 from agent.packages.version_hashes import read_version_hashes
 from agent.util.json_codec import to_json
 from agent.util.paths import Paths

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from agent.config.keys import write_keys
+from agent.config.cluster_keys import write_keys
 from agent.protocol.job_schedule import FailedRun, JobSchedule, LostRun
 from agent.protocol.marker import compute_key_id, parse_marker, shorten_marker
 from agent.protocol.rollout import RolloutStep

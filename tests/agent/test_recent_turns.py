@@ -6,7 +6,7 @@ import pytest
 
 from agent.features.recent_turns import RecentTurns, compute_failing_seconds, record_own_turn
 from agent.service.failures import read_check_failure
-from agent.service.status import ServiceStatus
+from agent.service.service_status import ServiceStatus
 from agent.service.systemd import INACTIVE_ENTER, SERVICE_CHECK_UNIT, Unit
 from agent.util.files import hash_file
 from agent.util.reason import Reason

@@ -19,7 +19,7 @@ from agent.features.notifications.availability import AvailabilityMessage, Avail
 from agent.features.notifications.kills import ReportedKills
 from agent.protocol.directory_report import DirectoryReport
 from agent.protocol.job_schedule import FailedRun
-from agent.protocol.patch_trial import PatchTrial, PatchTrialFailure
+from agent.protocol.patch_trial_record import PatchTrial, PatchTrialFailure
 from agent.protocol.sent_notification import SentNotification
 from agent.protocol.state import JobWait
 from agent.reporting.outages import Outage, OutageTracker

@@ -7,10 +7,10 @@ import subprocess
 import pytest
 
 from agent.config.settings import AgentSettings
+from agent.update.agent_trial import read_trial_id, record_good_trial_run, save_rollback_snapshot
+from agent.update.created_files import find_file_conflict, update_manifest
 from agent.update.embedded_files import EMBEDDED_FILES
-from agent.update.install import apply_file_changes, find_outdated_files
-from agent.update.manifest import find_file_conflict, update_manifest
-from agent.update.trial import read_trial_id, record_good_trial_run, save_rollback_snapshot
+from agent.update.install_agent import apply_file_changes, find_outdated_files
 from agent.util.paths import Paths
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.agent.support.fake_systemd import write_program

@@ -14,8 +14,8 @@ import pytest
 from agent.disk.disk import DISK_TAKEN_FLAG_PATH
 from agent.protocol.rank import Rank, Tier
 from agent.service.systemd import DISK_UNIT
-from agent.update.install import INSTALLER_UNIT
-from agent.update.trial import save_rollback_snapshot
+from agent.update.agent_trial import save_rollback_snapshot
+from agent.update.install_agent import INSTALLER_UNIT
 from agent.util.clocks import read_boot_clock
 from agent.util.files import hash_file
 from agent.util.systemctl import notify_watchdog

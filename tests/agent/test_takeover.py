@@ -9,13 +9,13 @@ import pytest
 from hypothesis import given
 
 from agent.config.identity import Identity
-from agent.features.required_files import find_missing_files
-from agent.features.service_ports import (
+from agent.features.port_warnings import (
     ServicePortsFeature,
     find_loopback_ports,
     find_port_conflicts,
     select_service_ports,
 )
+from agent.features.required_files import find_missing_files
 from agent.protocol.local_status import ApplicationStatus, LocalService
 from agent.protocol.rank import Tier
 from agent.protocol.state import RolePhase

@@ -5,7 +5,7 @@ import time
 import pytest
 
 from agent.service.query import add_failure_details
-from agent.service.status import ServiceState, ServiceStatus
+from agent.service.service_status import ServiceState, ServiceStatus
 from agent.service.systemd import ACTIVE_ENTER, INACTIVE_ENTER, SERVICE_CHECK_UNIT, Unit
 from agent.version.rollout.node_progress import ApplicationState
 from agent.version.rollout.version_trial import detect_unit_failure

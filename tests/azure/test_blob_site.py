@@ -13,7 +13,7 @@ from azure.core.credentials import AzureNamedKeyCredential
 
 from deploy import CommandError
 from deploy.azure.blob_site import BlobSite, create_container_client
-from deploy.release.publish import find_outdated_files, upload_changed_files
+from deploy.release.site_releases import find_outdated_files, upload_changed_files
 from tests.azure.support.block_rules import assert_follows_block_rules
 from tests.support.messages import raises_naming
 from tests.support.tool_cache import TOOL_CACHE_DIR

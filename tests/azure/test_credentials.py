@@ -9,7 +9,7 @@ import pytest
 from azure.core.credentials import AccessToken
 from azure.core.exceptions import ClientAuthenticationError
 
-from deploy.azure import credentials
+from deploy.azure import sign_in
 from deploy.azure.client import AzureTarget
 from tests.azure.support.credentials import OTHER_TENANT, SIGN_IN, install_az
 from tests.azure.support.fake_azure.az import SCRIPT
@@ -116,12 +116,12 @@ def test_expired_az_session_suggests_login_command_from_az_error(operator):
 
 def test_hanging_azure_cli_times_out_with_an_error(operator, monkeypatch):
     """The SDK's default of ten seconds is often too short (Azure/azure-cli issue 29329)."""
-    assert credentials.AZ_TIMEOUT_SECONDS == 60
+    assert sign_in.AZ_TIMEOUT_SECONDS == 60
     install_az(operator, "exec sleep 60")
     for name in ("AZURE_CLIENT_ID", "AZURE_CLIENT_SECRET", "AZURE_TENANT_ID"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("PATH", operator.environment["PATH"])
-    monkeypatch.setattr(credentials, "AZ_TIMEOUT_SECONDS", 1)
+    monkeypatch.setattr(sign_in, "AZ_TIMEOUT_SECONDS", 1)
     started_at = time.monotonic()
     with raises_naming(ClientAuthenticationError, "`az login`", 1):
         AzureTarget(SUBSCRIPTION).create_credential().get_token(
@@ -131,9 +131,9 @@ def test_hanging_azure_cli_times_out_with_an_error(operator, monkeypatch):
 
 
 def test_azure_plan_command_shows_signed_in_identity(operator):
-    credential = credentials.CachingCredential(iter(()))
+    credential = sign_in.CachingCredential(iter(()))
     credential.tokens[("a",)] = AccessToken(make_user_token("me@example.org"), 4102444800)
-    credential.source = credentials.CredentialSource("`az login`", credential)
+    credential.source = sign_in.CredentialSource("`az login`", credential)
     assert credential.description == "me@example.org (`az login`)"
     assert "the-operator (AZURE_CLIENT_ID)" in operator.run("plan").output.splitlines()[0]
 

@@ -2,8 +2,8 @@
 
 import json
 
-from deploy.release.publish import load_cached_release
 from deploy.release.signing import decrypt_text
+from deploy.release.site_releases import load_cached_release
 
 
 def test_webhook_url_is_uploaded_only_in_encrypted_form(standing):

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from deploy.cluster.settings import Settings
-from deploy.operations.drill.report import DrillMove, DrillReport
+from deploy.operations.drill.drill_report import DrillMove, DrillReport
 from deploy.prove.drills import ObservedDrill, is_faster_than_lease_expiry, judge_drill
 from tests.support.messages import assert_names
 

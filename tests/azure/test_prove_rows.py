@@ -21,10 +21,10 @@ from deploy.azure.reconcile import ROLE_WAIT
 from deploy.operations.change import apply_release
 from deploy.operations.drill import availability_sampler
 from deploy.operations.drill import failover as drill
-from deploy.operations.lab.life_cycle import handle_termination_signals
+from deploy.operations.lab.up_and_down import handle_termination_signals
 from deploy.prove import arm_checks, failover_checks, node_checks
 from deploy.prove.checks import CLUSTER_CHECKS, CREATION_CHECK, DELETION_CHECK
-from deploy.prove.client import NO_RESPONDER
+from deploy.prove.observers import NO_RESPONDER
 from deploy.prove.report import (
     VERDICT_DIFFERENT,
     VERDICT_EXPECTED,
@@ -32,7 +32,7 @@ from deploy.prove.report import (
     VERDICT_SKIPPED,
 )
 from deploy.prove.run import CheckRunner, run_checks_and_clean_up
-from deploy.release.publish import CURRENT_RELEASE_PATH
+from deploy.release.site_releases import CURRENT_RELEASE_PATH
 from tests.azure.support.fake_azure.model import Fault
 from tests.azure.support.fake_azure.operator import Operator
 from tests.azure.support.fake_azure.server import open_fake_azure

@@ -11,7 +11,7 @@ import requests
 from deploy.cloud_init import render_user_data
 from deploy.cluster.settings import Settings
 from deploy.release.edit import build_agent
-from deploy.release.publish import load_cached_release
+from deploy.release.site_releases import load_cached_release
 from tests.azure.support.fake_azure.azure import SUBSCRIPTION
 from tests.azure.support.fake_azure.operator import NAME
 from tests.azure.support.helpers import (

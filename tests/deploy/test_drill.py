@@ -22,8 +22,8 @@ from deploy.operations.drill.availability_sampler import (
     find_longest_outage,
     list_active_nodes,
 )
+from deploy.operations.drill.drill_report import DrillMove, DrillReport, render_report_html
 from deploy.operations.drill.failover import Drill, choose_drill_target
-from deploy.operations.drill.report import DrillMove, DrillReport, render_report_html
 from deploy.release.edit import build_first_release
 from deploy.release.signing import format_allowed_signers
 from deploy.status.judging.cluster_view import ClusterView

@@ -18,8 +18,8 @@ from agent.directories.conf_writer import PROGRAM_COPY_PATH, render_directories_
 from deploy.cluster.settings import Settings
 from deploy.operations.publish.join import render_join_script
 from deploy.release.edit import build_first_release
-from deploy.release.publish import DirectorySite, publish_release
 from deploy.release.signing import format_allowed_signers, read_public_key
+from deploy.release.site_releases import DirectorySite, publish_release
 from deploy.state_dir import get_state_dir
 from tests.agent.support.agent_source import SOURCE
 from tests.agent.support.world import localize_agent

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from deploy import CommandError
-from deploy.lab import packages, process, rootfs
+from deploy.lab import package_cache, process, rootfs
 from deploy.lab.proxy import COPY_APT_PROXY_HOOK
 from tests.support.messages import assert_names
 from tests.support.packaging import CHECKOUT
@@ -100,10 +100,10 @@ def test_dead_repository_stops_no_installation(fake_program, package, code):
 def test_dead_repository_stops_no_download_of_the_lab_but_is_named(fake_program, tmp_path, capsys):
     fake_program("apt-get", APT_WITH_DEAD_REPOSITORY)
     (tmp_path / "lists").mkdir()
-    packages.download_packages(tmp_path, ["billing"], tmp_path)
+    package_cache.download_packages(tmp_path, ["billing"], tmp_path)
     assert "dead.example" in capsys.readouterr().err
     with pytest.raises(CommandError) as error:
-        packages.download_packages(tmp_path, ["misspelled"], tmp_path)
+        package_cache.download_packages(tmp_path, ["misspelled"], tmp_path)
     assert_names(error.value, "locate package misspelled", "dead.example")
 
 

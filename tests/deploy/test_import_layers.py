@@ -174,7 +174,7 @@ def test_publish_does_not_import_the_lab(name):
 
 def test_only_one_module_signs_and_uploads_releases():
     """Any other caller would bypass the rules for all releases, such as the upgrade guard."""
-    function = "deploy.release.publish.publish_release"
+    function = "deploy.release.site_releases.publish_release"
     assert [name for name in MODULES if function in read_imports(name)] == ["deploy.publishing"]
 
 

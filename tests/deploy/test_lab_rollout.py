@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from agent.features.hidden_files import describe_hidden_files
-from agent.features.service_ports import find_loopback_ports
+from agent.features.port_warnings import find_loopback_ports
 from agent.reporting.node_status import ReleaseStatus
 from agent.service.listeners import parse_listeners
 from tests.deploy.support import lab_rollouts

@@ -37,7 +37,12 @@ def test_help_and_version_import_no_command(option):
 
 
 def test_status_imports_nothing_that_changes_a_cluster(cluster):
-    unused = ("deploy.cli.azure", "deploy.lab.", "deploy.operations", "deploy.release.publish")
+    unused = (
+        "deploy.cli.azure",
+        "deploy.lab.",
+        "deploy.operations",
+        "deploy.release.site_releases",
+    )
     words = ("status", "--cluster", cluster.state)
     assert find_imported((*unused, *SLOW_PACKAGES), RUN_COMMAND, *words) == []
 

@@ -6,7 +6,7 @@ import pytest
 
 from deploy import CommandError
 from deploy.release.mirrored_site import MirroredSite
-from deploy.release.publish import CURRENT_RELEASE_PATH, DirectorySite, upload_changed_files
+from deploy.release.site_releases import CURRENT_RELEASE_PATH, DirectorySite, upload_changed_files
 from deploy.util.files import stage_file
 
 VERSION_DIR = "bootstrap/application/5f3a9c01"

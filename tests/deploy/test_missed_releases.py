@@ -8,9 +8,10 @@ import pytest
 from deploy import CommandError
 from deploy.operations.change.apply_release import ClusterSession
 from deploy.operations.stop_start.hold_reports import survey_nodes
-from deploy.release import publish
+from deploy.release import site_releases
 from deploy.release.edit import add_signer, remove_signer, serialize_release
-from deploy.release.publish import (
+from deploy.release.signing import RECOVER_HINT, encrypt_text, read_public_key, sign_data
+from deploy.release.site_releases import (
     CURRENT_RELEASE_PATH,
     DirectorySite,
     fetch_and_cache_release,
@@ -18,7 +19,6 @@ from deploy.release.publish import (
     get_signature_path,
     load_cached_release,
 )
-from deploy.release.signing import RECOVER_HINT, encrypt_text, read_public_key, sign_data
 from deploy.state_dir import SITE_DIR_NAME, StateDir
 from tests.deploy.support import fake_cluster
 from tests.support.messages import assert_names, raises_naming
@@ -95,7 +95,7 @@ class History:
 
 @pytest.fixture
 def history(cluster, monkeypatch):
-    monkeypatch.setattr(publish, "MAX_SCANNED_GENERATIONS", SCANNED)
+    monkeypatch.setattr(site_releases, "MAX_SCANNED_GENERATIONS", SCANNED)
     return History(cluster)
 
 

@@ -11,8 +11,8 @@ import pytest
 
 from deploy import CommandError
 from deploy.lab import LAB_STATE_DIR
-from deploy.operations.lab.life_cycle import resolve_lab_config
-from deploy.util.programs import describe_missing_program
+from deploy.operations.lab.up_and_down import resolve_lab_config
+from deploy.util.missing_programs import describe_missing_program
 from tests.deploy.support import fake_nodes
 from tests.support.messages import assert_names, raises_naming
 from tests.support.missing_program import build_path_without

@@ -14,8 +14,8 @@ from deploy import CommandError
 from deploy.lab import BOOTSTRAP_URL
 from deploy.operations.change.apply_release import ClusterSession, publish_change
 from deploy.release.edit import deserialize_release, drain_node, set_node_order
-from deploy.release.publish import load_cached_release
 from deploy.release.signing import read_public_key
+from deploy.release.site_releases import load_cached_release
 from deploy.state_dir import get_state_dir
 from deploy.util.checkout import CHECKOUT_DIR, DEFAULT_NODES_FILE
 from tests.support.messages import assert_names

@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 
-from agent.config.keys import read_keys, write_keys
+from agent.config.cluster_keys import read_keys, write_keys
 from agent.util.paths import Paths
 from deploy import CommandError
 from deploy.cluster.settings import Settings

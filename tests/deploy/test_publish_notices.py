@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from deploy import CommandError
-from deploy.lab.state import Lab, build_lab_plan
+from deploy.lab.lab_record import Lab, build_lab_plan
 from deploy.operations.change.apply_release import NEW_AGENT_NOTICE
 from deploy.operations.publish import to_cluster as publish
 from deploy.release import edit

@@ -94,7 +94,7 @@ def test_repeated_interruptions_lose_no_key_that_the_release_needs(cluster, node
     write_key_file(key_file, fake_cluster.CLUSTER_KEY)
     # The second run gives the nodes its key, but cannot sign a release.
     with monkeypatch.context() as patch:
-        patch.setattr("deploy.release.publish.sign_data", lambda *_: b"")
+        patch.setattr("deploy.release.site_releases.sign_data", lambda *_: b"")
         result = cluster.run("keys", "replace")
     assert result.exit_code != 0
     assert "`active-passive keys replace`" in result.output

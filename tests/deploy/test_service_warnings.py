@@ -9,7 +9,7 @@ from deploy.cli.plan import plan_command
 from deploy.cluster.service_warnings import review_service
 from deploy.cluster.settings import load_settings
 from deploy.lab import LOAD_BALANCER_IP
-from deploy.operations.lab import life_cycle as lab
+from deploy.operations.lab import up_and_down as lab
 from deploy.state_dir import get_state_dir
 from deploy.util.checkout import CHECKOUT_DIR
 from tests.deploy import test_application

@@ -9,7 +9,7 @@ from agent import ConfigError
 from agent.config.release import parse_release
 from agent.config.settings import SHARED_SETTING_FIELDS, Delivery, list_shared_settings
 from agent.runtime.effective_settings import load_effective_settings
-from agent.update.install import find_outdated_files
+from agent.update.install_agent import find_outdated_files
 from agent.util.paths import Paths
 from deploy import CommandError
 from deploy.cloud_init import render_loader_conf

@@ -12,14 +12,14 @@ import pytest
 from agent.config.release import MAX_SIGNATURE_BYTES
 from deploy import CommandError
 from deploy.release import signing
-from deploy.release.publish import (
-    CURRENT_RELEASE_PATH,
-)
 from deploy.release.signing import (
     find_signature_error,
     format_allowed_signers,
     read_public_key,
     sign_data,
+)
+from deploy.release.site_releases import (
+    CURRENT_RELEASE_PATH,
 )
 from tests.deploy.support.cli import assert_one_line_error
 from tests.support.packaging import run_command

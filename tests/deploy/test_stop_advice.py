@@ -11,7 +11,7 @@ from agent.util.node_warning import NodeWarning
 from agent.util.reason import Reason
 from deploy.cli.check import check_command
 from deploy.cli.status import history_command
-from deploy.operations.check.report import CheckFinding
+from deploy.operations.check.merged_output import CheckFinding
 from tests.deploy.support import fake_nodes
 from tests.deploy.support.fake_nodes import NODES
 from tests.deploy.test_status_screen import (

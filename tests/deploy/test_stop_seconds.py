@@ -4,7 +4,7 @@ import pytest
 
 from agent.config.release import parse_release
 from agent.runtime.effective_settings import load_effective_settings
-from agent.update.install import find_outdated_files
+from agent.update.install_agent import find_outdated_files
 from agent.util.paths import Paths
 from deploy.cloud_init import render_loader_conf
 from deploy.cluster.plan import build_plan

@@ -7,19 +7,19 @@ import pytest
 
 from agent import __version__
 from deploy import CommandError
-from deploy.cli.service import NOT_CONFIRMED
+from deploy.cli.stop_and_start import NOT_CONFIRMED
 from deploy.lab import cloud_services
-from deploy.lab.state import Lab, build_lab_plan
-from deploy.operations.lab import life_cycle
+from deploy.lab.lab_record import Lab, build_lab_plan
+from deploy.operations.lab import up_and_down
 from deploy.release.edit import describe_agent_files
-from deploy.release.publish import (
+from deploy.release.signing import find_signing_key
+from deploy.release.site_releases import (
     DirectorySite,
     cache_release,
     fetch_and_cache_release,
     get_agent_path,
     publish_release,
 )
-from deploy.release.signing import find_signing_key
 from deploy.state_dir import SITE_DIR_NAME
 from tests.deploy.support import fake_cluster, held_nodes
 from tests.deploy.support.fake_cluster import AGENT
@@ -142,9 +142,9 @@ def test_commands_that_would_misread_old_agents_refuse_them(cluster, command, is
 
 def test_lab_up_refuses_an_old_lab_before_it_touches_this_computer(cluster, monkeypatch):
     publish_agent(cluster, b"0.17.1")
-    monkeypatch.setattr(life_cycle, "LAB_STATE_DIR", cluster.state)
+    monkeypatch.setattr(up_and_down, "LAB_STATE_DIR", cluster.state)
     monkeypatch.setattr(cloud_services, "LAB_SITE_DIR", open_site(cluster).path)
-    monkeypatch.setattr(life_cycle, "network", None)  # The first step of a lab needs this module.
+    monkeypatch.setattr(up_and_down, "network", None)  # The first step of a lab needs this module.
     with pytest.raises(CommandError) as refusal:
-        life_cycle.bring_up_lab(Lab(build_lab_plan()))
+        up_and_down.bring_up_lab(Lab(build_lab_plan()))
     assert_names(str(refusal.value), "version 0.17.1", *STEP)

@@ -3,7 +3,7 @@
 import ast
 import re
 
-from agent.service.status import ServiceStatus
+from agent.service.service_status import ServiceStatus
 from tests.docs.support.documents import CHECKOUT, read_document
 
 TABLE_ROW = re.compile(r"^\| `(\w+)` \| (.*?) ?\|", re.MULTILINE)

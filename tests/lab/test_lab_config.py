@@ -8,9 +8,9 @@ import pytest
 from agent import ConfigError
 from agent.config.timing import BASE_TIMING_SETTINGS
 from deploy import CommandError
-from deploy.lab import cloud_services, network, rootfs, state
-from deploy.operations.lab import life_cycle as lab_operations
-from deploy.operations.lab.life_cycle import resolve_lab_config
+from deploy.lab import cloud_services, lab_record, network, rootfs
+from deploy.operations.lab import up_and_down as lab_operations
+from deploy.operations.lab.up_and_down import resolve_lab_config
 from deploy.release.edit import WEBHOOK_URL_PATTERN
 from deploy.release.signing import decrypt_text, ensure_generated_key
 from deploy.status.reading.fetch import load_cluster_endpoints
@@ -32,28 +32,28 @@ def lab_dir(tmp_path, monkeypatch):
     """Redirect the lab's state to an empty temporary directory."""
     path = tmp_path / "lab"
     path.mkdir()
-    monkeypatch.setattr(state, "LAB_STATE_DIR", path)
+    monkeypatch.setattr(lab_record, "LAB_STATE_DIR", path)
     return path
 
 
 def test_local_cluster_commands_suggest_sudo_if_not_root(monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     with pytest.raises(RootRequiredError):
-        state.require_root_and_tools()
+        lab_record.require_root_and_tools()
 
 
 def test_missing_tools_for_local_cluster_are_reported_with_install_command(monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setenv("PATH", "/nowhere")
     with pytest.raises(CommandError, match=r"mmdebstrap, nft.*apt-get install systemd-container"):
-        state.require_root_and_tools()
+        lab_record.require_root_and_tools()
 
 
 def test_running_local_cluster_accepts_new_application_version(lab_dir, tmp_path):
     script = tmp_path / "setup.sh"
     script.write_text("#!/bin/sh\n")
     run_lab = resolve_lab_config(setup=(str(script),), **SERVICE_SETTINGS)
-    state.save_lab(run_lab)
+    lab_record.save_lab(run_lab)
     (lab_dir / "endpoints.json").write_text("{}")
     assert resolve_lab_config() == run_lab
     assert resolve_lab_config(setup=(str(script),), **SERVICE_SETTINGS) == run_lab
@@ -70,8 +70,8 @@ def test_running_local_cluster_accepts_new_application_version(lab_dir, tmp_path
 
 def test_local_cluster_refuses_example_service_together_with_custom_application(lab_dir):
     run_lab = resolve_lab_config(demo=True, lived_in=True)
-    state.save_lab(run_lab)
-    state.save_endpoints(run_lab)
+    lab_record.save_lab(run_lab)
+    lab_record.save_endpoints(run_lab)
     assert resolve_lab_config() == run_lab
     assert load_cluster_endpoints(lab_dir).collector == "http://203.0.113.30:7001"
     with raises_naming(CommandError, "--demo", "--setup"):
@@ -144,8 +144,8 @@ def test_firewall_restricts_agent_port_to_known_sources():
 
 def test_tcp_prefix_in_port_setting_is_optional():
     run_lab = resolve_lab_config(nodes=5, ports=("tcp/443",))
-    state.save_lab(run_lab)
-    state.save_endpoints(run_lab)
+    lab_record.save_lab(run_lab)
+    lab_record.save_endpoints(run_lab)
     assert resolve_lab_config(nodes=5, ports=("443",)) == run_lab == resolve_lab_config()
 
 
@@ -153,11 +153,11 @@ def test_tcp_prefix_in_port_setting_is_optional():
 @pytest.mark.parametrize("content", ["", "[]", "{}", '{"node1": 1}'])
 def test_corrupt_state_file_of_local_cluster_is_rejected(name, content, lab_dir):
     write_lab_state(lab_dir, period_seconds=2)
-    assert state.load_running_lab() is not None
+    assert lab_record.load_running_lab() is not None
     (lab_dir / name).write_text(content)
     error_type = ConfigError if name == "nodes_info.json" else CommandError
     with pytest.raises(error_type, match=re.escape(str(lab_dir))):
-        state.load_running_lab()
+        lab_record.load_running_lab()
 
 
 @pytest.mark.parametrize(
@@ -194,7 +194,7 @@ def test_running_local_cluster_refuses_change_of_election_timing(written, times,
 
 def test_local_cluster_can_forward_299_ports(lab_dir):
     lab = resolve_lab_config(ports=("30001-30299",))
-    state.save_lab(lab)
+    lab_record.save_lab(lab)
     (lab_dir / "endpoints.json").write_text("{}")
     assert resolve_lab_config(ports=("30001-30299",)) == lab
     assert cloud_services.render_haproxy_frontend(lab.plan).count(" bind ") == 299
@@ -266,7 +266,7 @@ def test_lab_release_has_web_hook_and_drained_witness_but_no_patch_window(
     url = "http://203.0.113.254:9000/"
     text = f'notify = "{url}"\npatch_window = "Sun 02:00"\nwitness_size = "Standard_B1s"'
     lab = resolve_file(tmp_path, text)
-    state.save_lab(lab)
+    lab_record.save_lab(lab)
     ensure_generated_key(lab_dir)
     release = lab_operations.publish_lab_release(lab)
     key_file = lab_dir / "cluster.key"

@@ -11,8 +11,8 @@ import pytest
 pytest.importorskip("azure.mgmt.network", reason="needs the packages of the extra `azure`")
 
 from deploy.lab import node as lab_node
-from deploy.lab.mounts import unmount_and_remove
-from deploy.lab.state import require_lab
+from deploy.lab.lab_mounts import unmount_and_remove
+from deploy.lab.lab_record import require_lab
 from tests.azure.support.fake_azure.operator import Operator
 from tests.azure.support.helpers import run_up
 from tests.azure.support.lost_vms import replace_vms

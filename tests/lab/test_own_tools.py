@@ -8,12 +8,12 @@ import pytest
 
 from deploy.cluster.nodes_info import read_nodes
 from deploy.cluster.settings import load_settings
-from deploy.lab import LOAD_BALANCER_IP, WEB_SITE_IP, cloud_services, disk, rootfs
-from deploy.lab.mounts import mount_lab_memory
+from deploy.lab import LOAD_BALANCER_IP, WEB_SITE_IP, cloud_services, lab_disk, rootfs
+from deploy.lab.lab_mounts import mount_lab_memory
+from deploy.lab.lab_record import Lab, build_lab_plan, save_endpoints, save_lab
 from deploy.lab.node import build_exec_command, get_container
-from deploy.lab.packages import CACHE_BIND_OPTION
-from deploy.lab.state import Lab, build_lab_plan, save_endpoints, save_lab
-from deploy.operations.lab import life_cycle as lab_operations
+from deploy.lab.package_cache import CACHE_BIND_OPTION
+from deploy.operations.lab import up_and_down as lab_operations
 from deploy.operations.lab.differences import choose_suite
 from deploy.status.judging.cluster_view import Verdict, fetch_cluster_view
 from deploy.status.reading.fetch import fetch_url, load_cluster_endpoints
@@ -44,7 +44,7 @@ def create_network(project):
     lab_operations.provide_service_packages(lab, settings.service)
     save_lab(lab)
     lab_operations.ensure_network(lab)
-    disk.ensure_shared_disk(lab)
+    lab_disk.ensure_shared_disk(lab)
     lab_operations.prepare_user_data(lab)  # This creates the web server's directory.
     image = rootfs.get_cache_path(lab.suite)
     cloud_services.start_services(lab.checkout, plan, image, CACHE_BIND_OPTION)

@@ -7,8 +7,8 @@ import pytest
 
 from deploy.lab import LAB_CLUSTER_NAME, LAB_STATE_DIR
 from deploy.lab.cloud_services import LAB_SITE_DIR
-from deploy.release.publish import CURRENT_RELEASE_PATH
 from deploy.release.signing import GENERATED_KEY_NAME
+from deploy.release.site_releases import CURRENT_RELEASE_PATH
 from deploy.util.checkout import DEFAULT_NODES_FILE
 from tests.lab.support.cluster import run_cli
 from tests.lab.support.defaults import PATCH_WINDOW

@@ -17,7 +17,7 @@ import pytest
 pytest.importorskip("azure.mgmt.network", reason="needs the packages of the extra `azure`")
 
 from deploy.lab import cloud_services, container, network, node, rootfs
-from deploy.lab.disk import SHARED_DIR
+from deploy.lab.lab_disk import SHARED_DIR
 from deploy.prove import failover_checks, node_checks
 from deploy.prove.checks import CREATION_CHECK, DELETION_CHECK
 from deploy.prove.failover_checks import wait_until_served

@@ -19,10 +19,10 @@ import pytest
 from agent.config.timing import compute_max_failover_seconds
 from agent.rules import role
 from deploy.cli.check import NODE_CHECK_ARGV
-from deploy.lab.state import require_lab
-from deploy.operations.check.report import parse_findings
+from deploy.lab.lab_record import require_lab
+from deploy.operations.check.merged_output import parse_findings
 from deploy.operations.lab.data_advice import fetch_local_data_advice
-from deploy.operations.lab.life_cycle import wait_for_application
+from deploy.operations.lab.up_and_down import wait_for_application
 from tests.lab.support.cluster import repeat_in_background, run_cli, run_lab
 from tests.lab.support.disk_lab import SLOW_SECONDS
 from tests.lab.support.marks import NO_LAB, parametrize_lab

@@ -11,7 +11,7 @@ import pytest
 from deploy.cli.lab import lab_command
 from deploy.lab import LAB_STATE_DIR
 from deploy.lab import node as lab_node
-from deploy.lab.state import require_lab
+from deploy.lab.lab_record import require_lab
 from deploy.lab.variants import qemu, vm_image
 from deploy.release.edit import set_failback, set_preferred_node
 from deploy.status.judging.cluster_view import fetch_cluster_view

@@ -20,7 +20,7 @@ import requests
 import yaml
 
 from agent import __version__
-from agent.config.keys import read_keys
+from agent.config.cluster_keys import read_keys
 from agent.config.release import load_current_release
 from agent.protocol.marker import compute_key_id
 from agent.update.release_client import read_last_release_check, sync_release

@@ -6,7 +6,7 @@ import socket
 import subprocess
 from contextlib import contextmanager
 
-from deploy.lab import disk
+from deploy.lab import lab_disk
 from tests.support.tool_cache import TOOL_CACHE_DIR
 
 TGT = TOOL_CACHE_DIR / "tgt"
@@ -32,7 +32,7 @@ def serve_disk(folder, size_bytes):
     words = ["env", control, "tgtd", "-f", "--iscsi", f"portal=127.0.0.1:{port}"]
     with subprocess.Popen(words, stderr=subprocess.DEVNULL) as server:
         try:
-            disk.configure_iscsi_target(control, folder / "disk")
+            lab_disk.configure_iscsi_target(control, folder / "disk")
             yield port
         finally:
             server.kill()

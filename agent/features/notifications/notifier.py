@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 import requests
 
-from agent.config.keys import read_keys
+from agent.config.cluster_keys import read_keys
 from agent.features.notifications.due_messages import (
     NotificationState,
     create_notification_state,
@@ -32,8 +32,8 @@ from agent.features.notifications.webhook import (
 from agent.protocol.context import ClusterContext
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
+from agent.update.agent_trial import find_build_rejection
 from agent.update.release_client import decrypt_with_keys
-from agent.update.trial import find_build_rejection
 from agent.util.background import BackgroundWorker
 from agent.util.http_types import RequestError
 from agent.util.node_warning import NodeWarning

@@ -12,8 +12,8 @@ import time
 from collections.abc import Collection
 
 from agent import ConfigError
+from agent.config.cluster_keys import read_keys
 from agent.config.decryption import decrypt_bytes
-from agent.config.keys import read_keys
 from agent.util.files import EXECUTABLE_PREFIXES, hash_file, try_write_atomic, write_atomic
 from agent.util.free_space import validate_free_space
 from agent.util.http_types import RequestError

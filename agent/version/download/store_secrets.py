@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from agent import ConfigError
+from agent.config.cluster_keys import read_keys
 from agent.config.decryption import decrypt_bytes
 from agent.config.installed_secrets import SECRET_NAMES_FILE, SECRETS_FAILURE_PREFIX
-from agent.config.keys import read_keys
 from agent.util.files import sync_directory, write_atomic
 from agent.util.http_types import RequestError
 from agent.util.refusal import RefusalError, format_refusal

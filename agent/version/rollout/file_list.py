@@ -3,12 +3,12 @@
 import re
 import time
 
-from agent.config.keys import read_keys
+from agent.config.cluster_keys import read_keys
 from agent.config.release import Application
 from agent.update.release_client import decrypt_with_keys
 from agent.util.background import BackgroundTasks, BackgroundWorker
+from agent.util.bounded_commands import COMMAND_TIMEOUT_SECONDS
 from agent.util.clocks import read_raw_clock
-from agent.util.commands import COMMAND_TIMEOUT_SECONDS
 from agent.util.http_types import CommandTimeoutError
 from agent.util.paths import Paths
 from agent.util.state_file import StateFile

@@ -4,7 +4,7 @@ from agent.protocol.rollout import APPLICATION_FAULT_CODES, APPLICATION_TRIAL_SE
 from agent.protocol.state import STARTING_OR_SERVING, ElectionState, RolePhase
 from agent.rules.effects import CycleResult
 from agent.service.failures import WORKER_ADVICE
-from agent.service.status import ServiceState, ServiceStatus, format_units
+from agent.service.service_status import ServiceState, ServiceStatus, format_units
 from agent.util.reason import Reason
 from agent.version.rollout.node_progress import ApplicationStage, ApplicationState
 from agent.version.rollout.start_setup import VERSION_HASH_DIGITS

@@ -15,8 +15,8 @@ from deploy.cluster.settings import LOADER_CONF_SETTINGS, Settings
 from deploy.cluster.setup_files import PUBLIC_SETUP_PREFIX, compute_sha256
 from deploy.lab import LAB_CLUSTER_NAME, LAB_STATE_DIR
 from deploy.lab.cloud_services import LAB_SITE_DIR
+from deploy.lab.lab_record import Lab
 from deploy.lab.process import run_checked
-from deploy.lab.state import Lab
 from deploy.util.checkout import CHECKOUT_DIR
 from deploy.util.files import write_atomically
 

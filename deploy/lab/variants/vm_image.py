@@ -11,7 +11,7 @@ from pathlib import Path
 
 from deploy import CommandError
 from deploy.lab import LAB_CACHE_DIR, rootfs
-from deploy.lab.mounts import unmount_and_remove
+from deploy.lab.lab_mounts import unmount_and_remove
 from deploy.lab.process import run_checked
 from deploy.util.files import ensure_directory, write_atomically
 

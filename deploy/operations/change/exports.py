@@ -11,10 +11,12 @@ from contextlib import suppress
 from agent.config.release import MAX_RELEASE_BYTES, MAX_SIGNATURE_BYTES, Release
 from deploy import CommandError
 from deploy.cluster.nodes_info import have_common_address
-from deploy.operations.change.download import download
+from deploy.operations.change.download_as_node import download
 from deploy.release.edit import describe_release_changes, deserialize_release, is_same_cluster
 from deploy.release.mirrored_site import MirroredSite
-from deploy.release.publish import (
+from deploy.release.signing import find_signature_error
+from deploy.release.site_directories import Copies, find_copies, open_site_directories
+from deploy.release.site_releases import (
     CURRENT_RELEASE_PATH,
     DirectorySite,
     ReleaseSite,
@@ -25,8 +27,6 @@ from deploy.release.publish import (
     get_signature_path,
     load_cached_release,
 )
-from deploy.release.signing import find_signature_error
-from deploy.release.site_directories import Copies, find_copies, open_site_directories
 from deploy.state_dir import StateDir
 from deploy.status.judging.cluster_view import poll_cluster_views
 from deploy.status.reading.fetch import FETCH_TIMEOUT_SECONDS, load_cluster_endpoints

@@ -8,11 +8,11 @@ from pathlib import Path
 import click
 
 from deploy.operations.change.exports import open_served_directories
-from deploy.release.publish import ReleaseSite
 from deploy.release.site_directories import (
     make_lost_site_error,
     validate_site_is_current,
 )
+from deploy.release.site_releases import ReleaseSite
 from deploy.state_dir import StateDir
 lazy from deploy.operations.azure import workflows
 

@@ -24,7 +24,7 @@ from deploy.status.explaining.lab_memory import (
     is_lab_full,
     is_lab_nearly_full,
 )
-from deploy.status.explaining.trial import describe_trial
+from deploy.status.explaining.trial_notice import describe_trial
 from deploy.status.explaining.unlisted_places import explain_refused_version
 from deploy.status.explaining.write_problems import list_write_problems
 from deploy.status.judging.cluster_view import ClusterView, Verdict, find_lagging_nodes

@@ -7,8 +7,8 @@ from deploy import CommandError
 from deploy.cluster.settings import SETTINGS_FILE, read_cluster_toml
 from deploy.lab import LAB_STATE_DIR
 from deploy.release.edit import is_allowed_signer
-from deploy.release.publish import load_cached_release
 from deploy.release.signing import find_signing_key, format_allowed_signers, read_public_key
+from deploy.release.site_releases import load_cached_release
 from deploy.state_dir import StateDir
 
 

@@ -30,8 +30,8 @@ from deploy.operations.change.rollout_holds import (
     list_updating_nodes,
 )
 from deploy.operations.change.rollout_progress import RolloutMonitor, get_version
-from deploy.release.publish import Publication
 from deploy.release.service_stop import get_service_stop
+from deploy.release.site_releases import Publication
 from deploy.state_dir import StateDir
 from deploy.status.explaining.hints import format_name_list
 from deploy.status.judging.cluster_view import (

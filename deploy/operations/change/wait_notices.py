@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from agent.config.release import Release
 from deploy.status.explaining.hints import format_name_list
-from deploy.status.explaining.trial import describe_trial
+from deploy.status.explaining.trial_notice import describe_trial
 from deploy.status.judging.cluster_view import ClusterView, Verdict, find_lagging_nodes
 
 QUIET_SECONDS = 10

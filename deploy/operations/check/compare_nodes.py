@@ -5,8 +5,8 @@ from collections.abc import Iterator, Sequence
 
 from deploy.node_programs import etc_program, node_program
 from deploy.operations.check.local_changes import EtcSnapshot, find_local_changes
+from deploy.operations.check.merged_output import CheckFinding
 from deploy.operations.check.missing_packages import find_missing_packages
-from deploy.operations.check.report import CheckFinding
 from deploy.operations.nodes.access import NodeAccess, NodeAccessError
 
 

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
-from deploy.operations.check.report import CheckFinding
+from deploy.operations.check.merged_output import CheckFinding
 from deploy.status.reading.fetch import sanitize_text
 
 MAX_LISTED_NAMES = 10

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 
-from deploy.operations.check.report import CheckFinding
+from deploy.operations.check.merged_output import CheckFinding
 from deploy.status.reading.fetch import sanitize_text
 
 KERNEL_PREFIX = "linux-"  # Each version of a kernel, its headers and its tools has a new name.

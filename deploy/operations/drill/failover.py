@@ -33,11 +33,11 @@ from deploy.operations.drill.availability_sampler import (
     find_served_intervals,
     list_active_nodes,
 )
-from deploy.operations.drill.report import (
+from deploy.operations.drill.drill_report import (
     DrillMove,
     DrillReport,
 )
-from deploy.operations.lab.life_cycle import handle_termination_signals, set_node_power
+from deploy.operations.lab.up_and_down import handle_termination_signals, set_node_power
 from deploy.release.edit import ReleaseEdit, format_key_label, set_preferred_node
 from deploy.release.signing import read_public_key
 from deploy.state_dir import StateDir

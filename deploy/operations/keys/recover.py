@@ -23,7 +23,7 @@ from deploy.operations.change.apply_release import (
     require_latest_release,
     wait_and_report,
 )
-from deploy.operations.change.download import download
+from deploy.operations.change.download_as_node import download
 from deploy.operations.change.release_site import open_release_site
 from deploy.operations.change.signing_key import read_key_setting, resolve_signing_key
 from deploy.operations.nodes.access import NodeAccess, call_nodes, validate_majority
@@ -39,16 +39,6 @@ from deploy.release.edit import (
 )
 from deploy.release.mirrored_site import MirroredSite
 from deploy.release.parts import describe_site_paths
-from deploy.release.publish import (
-    CURRENT_RELEASE_PATH,
-    DirectorySite,
-    ReleaseSite,
-    SignedRelease,
-    get_agent_path,
-    get_release_path,
-    get_signature_path,
-    load_cached_release,
-)
 from deploy.release.signing import (
     compute_key_fingerprint,
     find_signing_key,
@@ -59,6 +49,16 @@ from deploy.release.signing import (
     write_key_file,
 )
 from deploy.release.site_directories import find_copies
+from deploy.release.site_releases import (
+    CURRENT_RELEASE_PATH,
+    DirectorySite,
+    ReleaseSite,
+    SignedRelease,
+    get_agent_path,
+    get_release_path,
+    get_signature_path,
+    load_cached_release,
+)
 from deploy.release.version_encryption import (
     decrypt_checksums,
     get_application_file_path,
@@ -68,7 +68,7 @@ from deploy.review.cluster.refused_release import Refusal, find_refusal
 from deploy.state_dir import CACHED_RELEASE_FILE, StateDir
 from deploy.status.judging.running_cluster import fetch_known_nodes
 from deploy.util.files import write_atomically
-from deploy.util.programs import require_program
+from deploy.util.missing_programs import require_program
 lazy from deploy.operations.azure import workflows
 
 DOWNLOAD_TIMEOUT_SECONDS = 10

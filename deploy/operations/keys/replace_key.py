@@ -37,13 +37,13 @@ from deploy.operations.nodes.access import (
 )
 from deploy.publishing import ReleaseChange
 from deploy.release.edit import drop_expired_directives, reencrypt_release, validate_may_sign
-from deploy.release.publish import ReleaseSite, download_application_files
 from deploy.release.signing import compute_key_fingerprint, write_key_file
+from deploy.release.site_releases import ReleaseSite, download_application_files
 from deploy.release.version_encryption import encrypt_application_files, renew_salt
 from deploy.review.cluster.refused_release import validate_release_not_refused
 from deploy.state_dir import StateDir
 from deploy.status.judging.running_cluster import RunningCluster
-from deploy.util.programs import require_program
+from deploy.util.missing_programs import require_program
 lazy from deploy.operations.azure import workflows
 
 POLL_SECONDS = 2.0

@@ -6,8 +6,8 @@ import time
 
 from agent.reporting.local_data import LOCAL_DATA_COMMAND
 from deploy import CommandError
+from deploy.lab.lab_record import Lab
 from deploy.lab.node import build_exec_command
-from deploy.lab.state import Lab
 
 LOCAL_DATA_ARGV = ("python3", "/etc/bootstrap/loader.py", LOCAL_DATA_COMMAND)
 ADVICE_TIMEOUT_SECONDS = 40

@@ -5,7 +5,7 @@ from deploy import CommandError
 from deploy.cluster.setup_files import SetupFiles, format_checksums
 from deploy.lab import LAB_STATE_DIR
 from deploy.lab.cloud_services import LAB_SITE_DIR
-from deploy.release.publish import load_cached_release
+from deploy.release.site_releases import load_cached_release
 from deploy.release.version_encryption import decrypt_checksums, get_application_file_path
 from deploy.state_dir import StateDir
 from deploy.status.explaining.lab_memory import describe_memory_shortage, measure_free_lab_bytes

@@ -3,11 +3,11 @@
 import click
 
 from deploy.cluster.settings import Settings
-from deploy.lab.state import require_lab
+from deploy.lab.lab_record import require_lab
 from deploy.operations.lab.differences import describe_lab_differences, omit_patch_window
-from deploy.operations.lab.life_cycle import provide_service_packages
 from deploy.operations.lab.memory_limit import validate_lab_has_room
 from deploy.operations.lab.project import record_project
+from deploy.operations.lab.up_and_down import provide_service_packages
 from deploy.release.edit import ReleaseDraft
 
 

@@ -26,13 +26,13 @@ from deploy import CommandError
 from deploy.azure.resources import ADMIN_USERNAME
 from deploy.cluster.nodes_info import read_nodes_info
 from deploy.lab import LAB_STATE_DIR
+from deploy.lab.lab_record import require_lab
 from deploy.lab.node import build_exec_command
-from deploy.lab.state import require_lab
 from deploy.node_programs import node_program
 from deploy.state_dir import StateDir
 from deploy.status.judging.cluster_view import ClusterView, fetch_cluster_view
 from deploy.status.reading.fetch import PARSE_ERRORS, load_cluster_endpoints, sanitize_text
-from deploy.util.programs import require_program
+from deploy.util.missing_programs import require_program
 
 DISK_MOVE_SECONDS = 60
 EXIT_SSH_FAILED = 255

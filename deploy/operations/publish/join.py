@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 import click
 
 from agent.config.nodes_info import VM_NAME_KEY
-from agent.update.manifest import list_state_files
+from agent.update.created_files import list_state_files
 from agent.update.render_files import DEDICATED_APACHE_SUBSTITUTIONS, render_node_files
 from agent.util.paths import Paths
 from deploy import CommandError
@@ -28,13 +28,13 @@ from deploy.operations.change.apply_release import OperatorSession
 from deploy.operations.publish.to_cluster import PublishOptions, load_validated_settings
 from deploy.operations.publish.to_directory import publish_to_directory
 from deploy.release.edit import validate_key_is_current
-from deploy.release.publish import DirectorySite, load_cached_release
+from deploy.release.site_releases import DirectorySite, load_cached_release
 from deploy.release.version_content import build_application_files
 from deploy.state_dir import StateDir, get_state_dir
 from deploy.util.checkout import CHECKOUT_DIR
 from deploy.util.environment import quote_path
 from deploy.util.files import read_text_file, write_atomically, write_json
-from deploy.util.programs import require_program
+from deploy.util.missing_programs import require_program
 lazy from agent.config import identity
 
 JOIN_SCRIPT_TEMPLATE = CHECKOUT_DIR / "deploy" / "cluster" / "join.sh"

@@ -12,7 +12,7 @@ from deploy.cluster.settings import Settings
 from deploy.operations.publish.to_cluster import format_key_advice
 from deploy.release.edit import is_same_cluster
 from deploy.release.key_evidence import depends_on_key, is_key_of_site
-from deploy.release.publish import DirectorySite, load_cached_release
+from deploy.release.site_releases import DirectorySite, load_cached_release
 from deploy.state_dir import StateDir, get_state_dir
 from deploy.util.environment import quote_path
 from deploy.util.files import is_writable

@@ -9,7 +9,7 @@ from deploy.operations.change.apply_release import (
 from deploy.operations.change.rollout_holds import find_rollout_hold, is_stopped
 from deploy.operations.change.rollout_progress import get_version
 from deploy.operations.change.verdict import ReleaseWatcher, is_in_effect_despite_hold
-from deploy.release.publish import SignedRelease, is_already_published
+from deploy.release.site_releases import SignedRelease, is_already_published
 from deploy.status.judging.cluster_view import (
     ClusterView,
     poll_cluster_views,

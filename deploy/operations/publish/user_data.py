@@ -8,19 +8,19 @@ from pathlib import Path
 
 import click
 
-from agent.config.keys import read_key
+from agent.config.cluster_keys import read_key
 from deploy import CommandError
 from deploy.cluster.nodes_info import have_common_address, read_nodes_info
 from deploy.cluster.settings import Settings
 from deploy.operations.publish.named_cluster import NamedCluster
 from deploy.release.edit import format_key_label, is_allowed_signer
-from deploy.release.publish import load_cached_release
 from deploy.release.signing import (
     find_signing_key,
     format_allowed_signers,
     parse_allowed_signers,
     read_public_key,
 )
+from deploy.release.site_releases import load_cached_release
 from deploy.state_dir import StateDir, get_state_dir
 from deploy.util.environment import quote_path
 

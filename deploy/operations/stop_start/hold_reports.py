@@ -25,8 +25,8 @@ from deploy.operations.change.signing_key import resolve_signing_key
 from deploy.operations.nodes.access import NodeAccess, NodeAccessError, open_node_access
 from deploy.operations.stop_start.start_monitor import NodeWatch
 from deploy.release.edit import ReleaseEdit, drop_expired_directives, validate_may_sign
-from deploy.release.publish import Publication, SignedRelease
 from deploy.release.service_stop import get_service_stop
+from deploy.release.site_releases import Publication, SignedRelease
 from deploy.review.cluster.refused_release import validate_release_not_refused
 from deploy.review.cluster.upgrade_guard import validate_published_agent, validate_running_agents
 from deploy.status.explaining.hints import format_name_list

@@ -7,7 +7,7 @@ from pathlib import Path
 from agent.config.release import Release
 from deploy import CommandError
 from deploy.cluster.secret_files import SecretFiles, read_present_secrets
-from deploy.release.publish import (
+from deploy.release.site_releases import (
     MAX_SCANNED_GENERATIONS,
     ReleaseSite,
     get_release_path,

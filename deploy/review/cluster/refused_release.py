@@ -11,7 +11,7 @@ from typing import NamedTuple
 from agent.config.release import CONFLICTING_RELEASE_MESSAGE, UNTRUSTED_RELEASE_MESSAGE
 from deploy import CommandError
 from deploy.cluster.service_warnings import get_balancer_address
-from deploy.release.publish import SignedRelease
+from deploy.release.site_releases import SignedRelease
 from deploy.state_dir import StateDir
 from deploy.status.judging.running_cluster import RunningCluster
 from deploy.status.reading.node_view import NodeView

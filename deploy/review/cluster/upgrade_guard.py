@@ -10,7 +10,7 @@ from hashlib import sha256
 from agent.config.release import MAX_AGENT_BYTES, Release
 from deploy import CommandError
 from deploy.release.edit import AGENT_FILE_NAME, build_agent
-from deploy.release.publish import ReleaseSite, get_agent_path, parse_agent_version
+from deploy.release.site_releases import ReleaseSite, get_agent_path, parse_agent_version
 from deploy.release.supported_versions import (
     OLDEST_SUPPORTED_VERSION,
     UNCHECKED_NODES_ADVICE,

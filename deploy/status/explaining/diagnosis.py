@@ -21,7 +21,7 @@ from deploy.status.explaining.lab_memory import (
 from deploy.status.explaining.old_agents import find_old_agents
 from deploy.status.explaining.problem import NODE_NAMES_PLACEHOLDER, Priority, Problem
 from deploy.status.explaining.reported_problems import find_quorum_problems, find_reported_problems
-from deploy.status.explaining.trial import describe_trial
+from deploy.status.explaining.trial_notice import describe_trial
 from deploy.status.explaining.unfinished_stop import find_unfinished_stop, omit_effects_of_stop
 from deploy.status.reading.fetch import ClusterEndpoints
 from deploy.status.reading.node_view import NodeView

@@ -15,7 +15,7 @@ from deploy.status.explaining.hints import (
     wrap_node_commands,
 )
 from deploy.status.explaining.problem import Priority, Problem
-from deploy.status.explaining.trial import describe_trial
+from deploy.status.explaining.trial_notice import describe_trial
 from deploy.status.explaining.turns import (
     describe_end_of_turn,
     describe_forgotten_stop,

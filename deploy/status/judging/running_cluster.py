@@ -11,7 +11,11 @@ from pathlib import Path
 from agent.config.release import Application, Release
 from deploy import CommandError
 from deploy.release.edit import deserialize_release
-from deploy.release.publish import MAX_SCANNED_GENERATIONS, ReleaseSite, fetch_numbered_releases
+from deploy.release.site_releases import (
+    MAX_SCANNED_GENERATIONS,
+    ReleaseSite,
+    fetch_numbered_releases,
+)
 from deploy.release.version_changes import Version, download_file
 from deploy.state_dir import StateDir
 from deploy.status.judging.cluster_view import fetch_cluster_view

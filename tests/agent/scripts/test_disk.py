@@ -20,8 +20,8 @@ from agent.directories import directory_state, owners, validation
 from agent.disk import device, disk, reservation
 from agent.util.paths import Paths
 from deploy import CommandError
-from deploy.lab import disk as shared
-from deploy.lab.state import Lab, build_lab_plan
+from deploy.lab import lab_disk as shared
+from deploy.lab.lab_record import Lab, build_lab_plan
 from tests.support.messages import assert_names, raises_naming
 from tests.support.scsi_target import find_target_daemon, serve_disk
 

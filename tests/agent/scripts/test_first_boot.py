@@ -18,8 +18,8 @@ import yaml
 
 from deploy.cluster.settings import Settings
 from deploy.release.edit import build_first_release
-from deploy.release.publish import DirectorySite, publish_release
 from deploy.release.signing import format_allowed_signers, read_public_key
+from deploy.release.site_releases import DirectorySite, publish_release
 from tests.agent.support.world import SOURCE, WEB_SITE_HOST, open_world, wait_until
 from tests.deploy.support.site import read_site_files
 from tests.deploy.support.user_data import NODES, make_user_data

@@ -17,7 +17,7 @@ from agent.config.timing import derive_timing
 from agent.protocol.state import create_initial_state
 from agent.service.systemd import STOP_UNIT
 from agent.update.embedded_files import EMBEDDED_FILES
-from agent.update.install import INSTALLER_UNIT
+from agent.update.install_agent import INSTALLER_UNIT
 from agent.update.render_files import (
     DEDICATED_APACHE_DIR,
     build_period_substitutions,

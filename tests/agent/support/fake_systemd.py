@@ -22,7 +22,7 @@ from agent.service.systemd import (
     sentinel_name,
 )
 from agent.update.embedded_files import EMBEDDED_FILES
-from agent.update.install import INSTALLER_UNIT
+from agent.update.install_agent import INSTALLER_UNIT
 from agent.util.clocks import read_boot_clock
 from agent.util.systemctl import SystemdTimeoutError, choose_systemd_timeout
 from tests.agent.support.main_thread import report_blocking_call

@@ -13,7 +13,7 @@ from typing import Any
 from unittest.mock import patch
 
 from deploy.prove.temporary_cluster import TemporaryCluster
-from deploy.release.publish import CURRENT_RELEASE_PATH
+from deploy.release.site_releases import CURRENT_RELEASE_PATH
 from deploy.status.reading.fetch import fetch_url
 from deploy.util.files import write_json
 from tests.agent.support.fake_clock import LONG

@@ -6,9 +6,9 @@ from typing import NamedTuple
 import pytest
 
 from agent.reporting.node_status import ReleaseStatus
-from deploy.lab.state import Lab, build_lab_plan
+from deploy.lab.lab_record import Lab, build_lab_plan
 from deploy.operations.change import apply_release, failed_version, rollout_progress
-from deploy.operations.lab import life_cycle, rollout
+from deploy.operations.lab import rollout, up_and_down
 from deploy.status.judging.cluster_view import ClusterView
 from deploy.status.reading.node_view import NodeView
 
@@ -63,9 +63,9 @@ def lab_up(monkeypatch, capsys):
             patch.setattr(apply_release, "load_cluster_endpoints", lambda _: None)
             patch.setattr(apply_release, "fetch_cluster_view", lambda _: views[0])
             patch.setattr(apply_release, "poll_cluster_views", poll)
-            patch.setattr(life_cycle, "load_cached_release", lambda _: release)
+            patch.setattr(up_and_down, "load_cached_release", lambda _: release)
             lab = Lab(build_lab_plan(()), setup={"setup.sh": b""})
-            has_succeeded = life_cycle.wait_for_application(lab)
+            has_succeeded = up_and_down.wait_for_application(lab)
         return Result(has_succeeded, clock.seconds, capsys.readouterr().out)
 
     return run

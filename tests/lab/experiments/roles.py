@@ -24,9 +24,9 @@ from rich.table import Table
 from agent.config.timing import compute_max_failover_seconds
 from deploy.lab import demo, process
 from deploy.lab.container import find_init_pid
+from deploy.lab.lab_record import require_lab
 from deploy.lab.node import get_container
-from deploy.lab.state import require_lab
-from deploy.operations.lab.life_cycle import handle_termination_signals
+from deploy.operations.lab.up_and_down import handle_termination_signals
 from tests.lab.support.cluster import BootedLab, run_cli, run_lab
 from tests.lab.support.sampler import describe_double_active
 from tests.lab.support.slow_service import (

@@ -12,8 +12,8 @@ import sys
 import time
 
 from deploy.lab.demo import DEMO_UNIT_NAME
+from deploy.lab.lab_record import require_lab
 from deploy.lab.node import get_container
-from deploy.lab.state import require_lab
 from deploy.release.edit import drain_node, undrain_node
 from tests.lab.support.cluster import BootedLab, busy_cores, publish_release_change, run_lab
 from tests.lab.support.writes import describe_overlaps

@@ -13,7 +13,7 @@ import time
 
 from agent.update.render_files import GENERATOR_PATH, render_node_files
 from deploy.lab import container, rootfs
-from deploy.lab.mounts import mount_lab_memory, mount_overlay
+from deploy.lab.lab_mounts import mount_lab_memory, mount_overlay
 from deploy.lab.network import NAME_PREFIX
 from deploy.lab.process import run_checked
 from deploy.release.edit import build_agent

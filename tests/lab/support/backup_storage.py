@@ -8,7 +8,7 @@ import socket
 import subprocess
 from contextlib import contextmanager, suppress
 
-from deploy.lab import OPERATOR_IP, packages
+from deploy.lab import OPERATOR_IP, package_cache
 from tests.lab.support.cluster import run_and_check
 from tests.lab.support.defaults import SUITE
 
@@ -19,7 +19,7 @@ PORT = 9000
 def install_backup_tools(directory, monkeypatch):
     """Unpack restic and rclone into a directory, and put them on the PATH."""
     for name in BACKUP_TOOLS:
-        (package,) = packages.get_cache_path(SUITE, BACKUP_TOOLS).glob(f"{name}_*.deb")
+        (package,) = package_cache.get_cache_path(SUITE, BACKUP_TOOLS).glob(f"{name}_*.deb")
         run_and_check(["dpkg-deb", "--extract", package, directory])
     monkeypatch.setenv("PATH", f"{directory}/usr/bin:{os.environ['PATH']}")
     monkeypatch.setenv("RESTIC_CACHE_DIR", str(directory / "cache"))

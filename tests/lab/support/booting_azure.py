@@ -17,14 +17,14 @@ from deploy.lab import (
     OPERATOR_IP,
     WEB_SITE_IP,
     cloud_services,
-    disk,
     events,
+    lab_disk,
     node,
     rootfs,
 )
-from deploy.lab.mounts import unmount_and_remove
-from deploy.lab.state import Lab, build_lab_plan, save_endpoints, save_lab
-from deploy.operations.lab.life_cycle import ensure_network, tear_down_lab
+from deploy.lab.lab_mounts import unmount_and_remove
+from deploy.lab.lab_record import Lab, build_lab_plan, save_endpoints, save_lab
+from deploy.operations.lab.up_and_down import ensure_network, tear_down_lab
 from deploy.util.files import write_atomically
 from tests.azure.support.fake_azure.azure import FakeAzure
 
@@ -124,8 +124,8 @@ class BootingAzure(FakeAzure):
             node.power_off(member)
             # The next resource group must get new machines.
             unmount_and_remove(node.get_container(member).directory)
-        shutil.rmtree(disk.SHARED_DIR)
-        disk.ensure_shared_disk(self.lab)
+        shutil.rmtree(lab_disk.SHARED_DIR)
+        lab_disk.ensure_shared_disk(self.lab)
         return response
 
     def mirror_uploads(self, stop):
@@ -151,7 +151,7 @@ def open_booting_azure(url, **settings):
     try:
         save_lab(lab)
         ensure_network(lab)
-        disk.ensure_shared_disk(lab)
+        lab_disk.ensure_shared_disk(lab)
         cloud_services.LAB_SITE_DIR.mkdir(exist_ok=True)
         cloud_services.start_services(lab.checkout, plan, lower)
         save_endpoints(lab)

@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from deploy.lab import disk, rootfs
+from deploy.lab import lab_disk, rootfs
 from deploy.lab.variants import qemu, vm_image
 from tests.lab.support.defaults import SUITE
 from tests.support.scsi_target import serve_disk
@@ -71,7 +71,7 @@ class Guest:
         # On a busy host, the emulated timer fails the kernel's timer check.
         self.command += ["-append", "console=ttyS0 quiet no_timer_check mitigations=off panic=-1"]
         self.command += ["-drive", f"file={boot / 'root'},format=raw,if=virtio,readonly=on"]
-        self.command += disk.build_qemu_options(name, f"127.0.0.1:{port}")
+        self.command += lab_disk.build_qemu_options(name, f"127.0.0.1:{port}")
         self.command += ["-qmp", f"unix:{self.folder}/monitor,server,wait=off"]
         self.command += ["-serial", f"unix:{self.folder}/shell,server,wait=off"]
         # The service confirms its writes on a second serial port, whose file survives a crash.

@@ -3,9 +3,9 @@
 from contextlib import suppress
 
 from deploy import CommandError
+from deploy.lab.lab_record import require_lab
 from deploy.lab.node import build_exec_command
 from deploy.lab.process import run_checked
-from deploy.lab.state import require_lab
 from deploy.status.history.role_history import MAX_HISTORY_BYTES
 from deploy.status.reading.fetch import fetch_from_all_nodes, load_cluster_endpoints
 

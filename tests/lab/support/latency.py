@@ -6,13 +6,13 @@ import tempfile
 
 import pytest
 
+from deploy.lab.lab_record import require_lab
 from deploy.lab.network import (
     FABRIC_NAMESPACE,
     get_fabric_interface,
     get_gateway_ip,
     get_namespace_name,
 )
-from deploy.lab.state import require_lab
 
 TOOLS = ("vde_switch", "wirefilter")
 

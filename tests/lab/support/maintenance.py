@@ -6,9 +6,9 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 
 from deploy.lab import rootfs
-from deploy.lab.mounts import unmount_and_remove
+from deploy.lab.lab_mounts import unmount_and_remove
+from deploy.lab.lab_record import require_lab
 from deploy.lab.process import run_checked
-from deploy.lab.state import require_lab
 from deploy.lab.variants import vm_image
 
 DST_CHANGE_DELAYS_SECONDS = (60, 120)

@@ -16,7 +16,7 @@ from unittest.mock import patch
 from agent.update.embedded_files import NODE_PROGRAMS
 from agent.update.packing import pack_program
 from deploy.lab import LAB_CACHE_DIR, rootfs
-from deploy.lab.mounts import unmount_and_remove
+from deploy.lab.lab_mounts import unmount_and_remove
 from deploy.lab.variants import qemu, vm_image
 from tests.lab.support.defaults import SUITE
 from tests.lab.support.guests import LUN, Guest

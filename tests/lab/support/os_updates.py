@@ -8,10 +8,10 @@ from pathlib import Path
 
 from deploy.cluster.settings import load_settings
 from deploy.lab import LAB_STATE_DIR
+from deploy.lab.lab_record import require_lab
 from deploy.lab.node import get_container
-from deploy.lab.packages import build_index_entry, get_cache_path
-from deploy.lab.state import require_lab
-from deploy.release.publish import load_cached_release
+from deploy.lab.package_cache import build_index_entry, get_cache_path
+from deploy.release.site_releases import load_cached_release
 from tests.lab.support.cluster import run_and_check, run_lab
 
 DOES_NOT_START = "ExecStartPre=/bin/false"

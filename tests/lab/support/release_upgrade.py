@@ -3,7 +3,7 @@
 import shutil
 import subprocess
 
-from deploy.lab import packages, rootfs
+from deploy.lab import package_cache, rootfs
 
 OLD_SUITE = "bookworm"
 NEW_SUITE = "trixie"
@@ -24,16 +24,16 @@ def download_upgrade(directory):
     }
     apt = ["apt-get", "-qq", *(f"--option={name}={value}" for name, value in options.items())]
     for step in (["update"], ["dist-upgrade", "--download-only", "mariadb-server"]):
-        subprocess.run([*apt, *step], check=True, timeout=packages.APT_TIMEOUT_SECONDS)
+        subprocess.run([*apt, *step], check=True, timeout=package_cache.APT_TIMEOUT_SECONDS)
     shutil.rmtree(directory / "lists")
-    entries = map(packages.build_index_entry, sorted(directory.glob("*.deb")))
+    entries = map(package_cache.build_index_entry, sorted(directory.glob("*.deb")))
     (directory / "Packages").write_text("\n".join(entries))
 
 
 def ensure_upgrade_downloaded():
-    rootfs.build_once(packages.get_cache_path(NEW_SUITE, CACHE_NAMES), download_upgrade)
+    rootfs.build_once(package_cache.get_cache_path(NEW_SUITE, CACHE_NAMES), download_upgrade)
 
 
 def offer_new_release():
     """Add the new release to the lab's repository, as if the nodes' sources had been changed."""
-    packages.add_to_repository(NEW_SUITE, CACHE_NAMES)
+    package_cache.add_to_repository(NEW_SUITE, CACHE_NAMES)

@@ -3,7 +3,7 @@
 import time
 from itertools import groupby
 
-from agent.update.install import replace_conf_values
+from agent.update.install_agent import replace_conf_values
 from deploy.cluster.setup_files import SETUP_DIR
 from deploy.lab import COLLECTOR_IP, collector, demo
 from tests.lab.support.writes import list_active_terms

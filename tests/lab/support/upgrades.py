@@ -15,7 +15,7 @@ from deploy.lab.demo import DEMO_UNIT_NAME
 from deploy.lab.variants.old_release import extract_commit
 from deploy.operations.change.apply_release import EXIT_NOT_APPLIED
 from deploy.release.edit import build_agent
-from deploy.release.publish import load_cached_release
+from deploy.release.site_releases import load_cached_release
 from deploy.status.judging.cluster_view import find_lagging_nodes, poll_cluster_views
 from deploy.status.reading.fetch import load_cluster_endpoints
 from deploy.status.reading.port_probe import omit_port_test

@@ -16,7 +16,7 @@ from agent.version.install.debian_packages import (
     APT_VARIABLES,
     forbid_service_starts,
 )
-from deploy.lab import LAB_CACHE_DIR, LOAD_BALANCER_IP, packages, rootfs
+from deploy.lab import LAB_CACHE_DIR, LOAD_BALANCER_IP, package_cache, rootfs
 from deploy.lab.process import run_checked
 from deploy.lab.variants import vm_image
 from tests.lab.support import applications
@@ -54,7 +54,14 @@ def ensure_image_built():
         copy = ["cp", "--archive", str(rootfs.get_cache_path(suite)), str(root)]
         run_checked(copy, timeout_seconds=INSTALL_TIMEOUT_SECONDS)
         command = ["unshare", "--mount", "--net", "--pid", "--kill-child"]
-        command += ["sh", "-euc", INSTALL_SCRIPT, "sh", root, packages.get_cache_path(suite, names)]
+        command += [
+            "sh",
+            "-euc",
+            INSTALL_SCRIPT,
+            "sh",
+            root,
+            package_cache.get_cache_path(suite, names),
+        ]
         with forbid_service_starts(root):
             subprocess.run(
                 [*command, *APT_INSTALL_COMMAND, *names],

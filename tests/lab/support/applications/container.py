@@ -14,9 +14,9 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
 from deploy.lab import LAB_STATE_DIR
-from deploy.lab.disk import SHARED_DIR
+from deploy.lab.lab_disk import SHARED_DIR
+from deploy.lab.lab_record import require_lab
 from deploy.lab.node import build_exec_command
-from deploy.lab.state import require_lab
 
 IMAGE = "docker.io/library/registry:2"
 IMAGE_LOADED_FLAG = LAB_STATE_DIR / "image"

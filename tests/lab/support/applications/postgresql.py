@@ -5,8 +5,8 @@ import subprocess
 from pathlib import Path
 
 from deploy.lab import LAB_STATE_DIR, LOAD_BALANCER_IP
+from deploy.lab.lab_record import require_lab
 from deploy.lab.node import build_exec_command
-from deploy.lab.state import require_lab
 from tests.lab.support.applications import run
 from tests.lab.support.example_pages import read_blocks, run_block
 

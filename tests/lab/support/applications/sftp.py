@@ -5,7 +5,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from deploy.lab import LAB_STATE_DIR, LOAD_BALANCER_IP
-from deploy.lab.disk import SHARED_DIR
+from deploy.lab.lab_disk import SHARED_DIR
 from tests.lab.support.applications import run
 from tests.support.messages import assert_names
 

@@ -14,12 +14,12 @@ from pathlib import Path
 from agent.version.install.units import UNIT_DIR
 from deploy import CommandError
 from deploy.cluster.settings import load_settings
-from deploy.lab import LAB_STATE_DIR, container, network, node, packages, rootfs
-from deploy.lab.disk import SHARED_DIR
-from deploy.lab.mounts import mount_lab_memory, mount_overlay
+from deploy.lab import LAB_STATE_DIR, container, network, node, package_cache, rootfs
+from deploy.lab.lab_disk import SHARED_DIR
+from deploy.lab.lab_mounts import mount_lab_memory, mount_overlay
+from deploy.lab.lab_record import require_lab
 from deploy.lab.process import run_checked
-from deploy.lab.state import require_lab
-from deploy.operations.lab.life_cycle import bring_up_lab, resolve_lab_config
+from deploy.operations.lab.up_and_down import bring_up_lab, resolve_lab_config
 from tests.lab.support.cluster import run_and_check
 from tests.lab.support.disk_lab import SLOW_SECONDS
 
@@ -186,7 +186,7 @@ class TwinSite(Site):
         run_checked(["ip", "netns", "add", TWIN.namespace])
         run_checked(["ip", "-netns", TWIN.namespace, "-batch", "-"], stdin_text=TWIN_NETWORK)
         mount_overlay(rootfs.get_cache_path(self.lab.suite), TWIN.directory)
-        (TWIN.root / "etc/apt/apt.conf.d/99source").write_text(packages.APT_CONFIG)
+        (TWIN.root / "etc/apt/apt.conf.d/99source").write_text(package_cache.APT_CONFIG)
         (TWIN.root / "etc/cloud/cloud-init.disabled").touch()
         (TWIN.root / "etc/hostname").write_text(f"{TWIN.name}\n")
         (TWIN.root / "etc/systemd/system/multi-user.target.wants/apache2.service").unlink()
@@ -194,7 +194,7 @@ class TwinSite(Site):
         images.mkdir()
         self.options.append(f"--bind={images}:/var/lib/containers")
         if names := self.settings.service.packages:
-            repository = packages.get_cache_path(self.lab.suite, names)
+            repository = package_cache.get_cache_path(self.lab.suite, names)
             self.options.append(f"--bind-ro={repository}:/srv/packages")
 
     def configure_service(self):

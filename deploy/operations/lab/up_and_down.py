@@ -37,16 +37,16 @@ from deploy.lab import (
     cloud_services,
     container,
     demo,
-    disk,
+    lab_disk,
     network,
     node,
-    packages,
+    package_cache,
     process,
     rootfs,
     shutdown,
 )
-from deploy.lab.mounts import mount_lab_memory, unmount_and_remove
-from deploy.lab.state import (
+from deploy.lab.lab_mounts import mount_lab_memory, unmount_and_remove
+from deploy.lab.lab_record import (
     LAB_SETTINGS,
     VARIANT_OPTIONS,
     Lab,
@@ -80,12 +80,6 @@ from deploy.release.edit import (
     build_next_release,
     set_agent_and_addresses,
 )
-from deploy.release.publish import (
-    DirectorySite,
-    fetch_and_cache_release,
-    load_cached_release,
-    read_unverified_release,
-)
 from deploy.release.published_secrets import review_secrets
 from deploy.release.signing import (
     ensure_generated_key,
@@ -93,12 +87,18 @@ from deploy.release.signing import (
     format_allowed_signers,
     read_public_key,
 )
+from deploy.release.site_releases import (
+    DirectorySite,
+    fetch_and_cache_release,
+    load_cached_release,
+    read_unverified_release,
+)
 from deploy.release.version_changes import LocalVersion
 from deploy.release.version_content import build_application_files
 from deploy.status.judging.running_cluster import RunningCluster
 from deploy.util.checkout import CHECKOUT_DIR, DEFAULT_NODES_FILE
 from deploy.util.files import format_json
-from deploy.util.programs import require_program
+from deploy.util.missing_programs import require_program
 
 BOOT_TIMEOUT_SECONDS = 120.0
 VM_BOOT_TIMEOUT_SECONDS = 600.0  # A VM boots in about 40 s on an idle host.
@@ -258,14 +258,14 @@ def load_setup_files(settings: Settings, *, with_demo: bool) -> SetupFiles:
 
 def provide_packages(lab: Lab, names: Sequence[str]) -> None:
     """Download packages unless they are cached, and offer them to the lab's nodes."""
-    if names and not packages.get_cache_path(lab.suite, names).exists():
+    if names and not package_cache.get_cache_path(lab.suite, names).exists():
         with show_timed_step(f"Downloading {', '.join(names)} (first run only)"):
-            packages.ensure_downloaded(lab.suite, names)
-    packages.add_to_repository(lab.suite, names)
+            package_cache.ensure_downloaded(lab.suite, names)
+    package_cache.add_to_repository(lab.suite, names)
     for member in lab.plan.nodes:
         guest = node.get_container(member)
         if member.name not in lab.machines and guest.is_running:
-            packages.configure_apt(guest.root)
+            package_cache.configure_apt(guest.root)
 
 
 def provide_service_packages(lab: Lab, service: Service) -> None:
@@ -295,11 +295,14 @@ def bring_up_lab(lab: Lab) -> None:
     ensure_generated_key(LAB_STATE_DIR)
     with show_timed_step(NETWORK_STEP):
         ensure_network(lab)
-        disk.ensure_shared_disk(lab)
+        lab_disk.ensure_shared_disk(lab)
     with show_timed_step(SERVICES_STEP):
         user_data_by_node = prepare_user_data(lab)
         cloud_services.start_services(
-            lab.checkout, lab.plan, rootfs.get_cache_path(lab.suite), packages.CACHE_BIND_OPTION
+            lab.checkout,
+            lab.plan,
+            rootfs.get_cache_path(lab.suite),
+            package_cache.CACHE_BIND_OPTION,
         )
         if lab.demo:
             cloud_services.start_lab_module(

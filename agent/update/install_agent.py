@@ -28,9 +28,10 @@ from agent.protocol.state_store import load_state
 from agent.service.loaded_units import LOADED_UNITS
 from agent.service.query import refresh_service_status
 from agent.service.records import known_units
-from agent.service.status import INACTIVE_STATES
+from agent.service.service_status import INACTIVE_STATES
+from agent.update.agent_trial import save_rollback_snapshot
+from agent.update.created_files import find_file_conflict, read_owned_files, update_manifest
 from agent.update.embedded_files import EMBEDDED_FILES
-from agent.update.manifest import find_file_conflict, read_owned_files, update_manifest
 from agent.update.render_files import (
     DEDICATED_APACHE_DIR,
     GENERATOR_PATH,
@@ -38,8 +39,7 @@ from agent.update.render_files import (
     pack_node_programs,
     render_node_files,
 )
-from agent.update.trial import save_rollback_snapshot
-from agent.util.commands import run_command, run_logged_command
+from agent.util.bounded_commands import run_command, run_logged_command
 from agent.util.files import hash_file, read_optional_text, write_atomic
 from agent.util.http_types import RequestError
 from agent.util.paths import Paths

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from agent.config.release import Release
-from agent.update.manifest import FileConflict, find_file_conflict
+from agent.update.created_files import FileConflict, find_file_conflict
 from agent.util.containment import TASK_ERRORS, TaskErrors, read_task_errors
 from agent.util.files import hash_file, read_optional_text, write_atomic
 from agent.util.json_codec import read_json, to_json

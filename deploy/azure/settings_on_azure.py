@@ -20,8 +20,8 @@ from deploy.cluster.omitted_settings import (
 from deploy.cluster.operating_systems import UBUNTU_24_04
 from deploy.cluster.ports import HTTP_PORT
 from deploy.cluster.settings import UNPUBLISHED_DELIVERIES, Settings, list_settings
-from deploy.release.publish import load_cached_release
 from deploy.release.published_settings import read_published_settings
+from deploy.release.site_releases import load_cached_release
 from deploy.state_dir import StateDir
 
 UNGUESSABLE_SETTINGS = ("image", "http_from", "cluster_port")

@@ -8,7 +8,7 @@ from agent.rules.effects import CycleResult
 from agent.runtime.feature import FitnessCheck
 from agent.runtime.takeover import add_takeover_blocker
 from agent.service.records import read_service_record
-from agent.service.status import ServiceState
+from agent.service.service_status import ServiceState
 from agent.util.clocks import read_raw_clock
 from agent.util.node_warning import NodeWarning
 from agent.util.reason import Reason

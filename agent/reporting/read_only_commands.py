@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from agent import ConfigError
+from agent.config.cluster_keys import read_keys
 from agent.config.identity import Identity, fetch_identity
-from agent.config.keys import read_keys
 from agent.config.nodes_info import read_nodes
 from agent.config.release import Release, load_current_release
 from agent.config.settings import AgentSettings, read_agent_settings
@@ -47,8 +47,8 @@ from agent.service.records import (
 from agent.service.stop_timeouts import describe_long_stop_timeouts
 from agent.service.systemd import ACTIVE_TARGET, FILES_PARENT
 from agent.util.background import BackgroundTasks
+from agent.util.bounded_commands import run_command
 from agent.util.clocks import read_raw_clock
-from agent.util.commands import run_command
 from agent.util.containment import TASK_ERRORS
 from agent.util.files import read_optional_text
 from agent.util.http_client import create_session

@@ -8,10 +8,10 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from agent.config.release import Release
-from agent.packages.inventory import read_service_packages
+from agent.packages.service_packages import read_service_packages
 from agent.protocol.context import ClusterContext
 from agent.protocol.local_status import UpdateKind
-from agent.protocol.patch_trial import ActivePeer, PatchTrial, PatchTrialFailure
+from agent.protocol.patch_trial_record import ActivePeer, PatchTrial, PatchTrialFailure
 from agent.rules.effects import CycleResult
 from agent.rules.patch_trial import (
     has_good_peer,
@@ -20,7 +20,7 @@ from agent.rules.patch_trial import (
     watch_active_peer,
 )
 from agent.runtime.feature import Feature
-from agent.service.status import format_units
+from agent.service.service_status import format_units
 from agent.update.os_patching import (
     TRIAL_FAILED_DETAIL,
     PatchProgress,

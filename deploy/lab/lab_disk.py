@@ -12,8 +12,8 @@ from typing import Any
 from agent.directories.path_rules import MOUNT_POINT
 from deploy import CommandError
 from deploy.lab import FABRIC_IP, LAB_STATE_DIR, process
+from deploy.lab.lab_record import Lab
 from deploy.lab.network import FABRIC_NAMESPACE
-from deploy.lab.state import Lab
 from deploy.util.files import ensure_directory
 
 SHARED_DIR = LAB_STATE_DIR / "disk"
