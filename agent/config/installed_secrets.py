@@ -1,4 +1,4 @@
-"""Tells which application version a node's secrets belong to.
+"""Tells which version a node's secrets belong to.
 
 agent/version/download/store_secrets.py installs the secrets, and writes the files that are read
 here.
@@ -15,12 +15,12 @@ SECRETS_FAILURE_PREFIX = "could not install the secrets: "
 
 
 def has_secrets(checksums: str) -> bool:
-    """Return whether the text of a `setup.sha256` describes an application with secrets."""
+    """Return whether the text of a `setup.sha256` describes a version with secrets."""
     return SECRET_NAMES_FILE in checksums.split()
 
 
 def read_setup_checksums(paths: Paths, version: str) -> str:
-    """Return the checksums of the application's files, or "" if the node has the wrong secrets.
+    """Return the checksums of the version's files, or "" if the node has the wrong secrets.
 
     The checksums are the text of `setup.sha256`, which does not cover the content of secrets. So
     two versions that differ only in a password have the same checksums. The result "" tells the

@@ -10,7 +10,7 @@ from typing import Annotated, Any, NamedTuple
 
 from agent.features.periodic_check import PeriodicCheck
 from agent.protocol.context import ClusterContext
-from agent.protocol.local_status import ApplicationStatus
+from agent.protocol.local_status import VersionStatus
 from agent.protocol.marker import Marker
 from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
@@ -73,8 +73,8 @@ def find_loopback_ports(
         )
 
 
-def get_version_on_node(report: Marker | ApplicationStatus) -> str | None:
-    """Return the version of the application that a node has, whether or not it has served."""
+def get_version_on_node(report: Marker | VersionStatus) -> str | None:
+    """Return the version of the service that a node has, whether or not it has served."""
     return report.installed_version or report.proven_version
 
 

@@ -1,4 +1,4 @@
-"""Keeps a node passive until its application is installed and can only run while active."""
+"""Keeps a node passive until its service is installed and can only run while active."""
 
 import contextlib
 from collections.abc import Iterator, Mapping
@@ -38,7 +38,7 @@ def has_written_or_loaded_guard(paths: Paths, unit_name: str) -> bool:
 
 
 class ServiceReadinessFeature(FitnessCheck):
-    """Marks this node as unfit for the active role while its application is not ready."""
+    """Marks this node as unfit for the active role while its service is not ready."""
 
     has_reloaded = False  # Whether this main loop pass has requested a daemon-reload.
     # Why a unit of the service could start on a passive node, or None if none could.
@@ -50,7 +50,7 @@ class ServiceReadinessFeature(FitnessCheck):
         self.reloader: BackgroundWorker[None] = self.create_worker()
 
     def find_readiness_problem(self, has_guard: GuardTest = has_start_guard) -> Reason | None:
-        """Return why the application is not ready to run on this node, or None if it is.
+        """Return why the service is not ready to run on this node, or None if it is.
 
         The setup script must have finished, and every unit of the service must be guarded, which
         means that it cannot start on a passive node.
@@ -73,7 +73,7 @@ class ServiceReadinessFeature(FitnessCheck):
         return Reason("unit_is_new", message, unit=unit)
 
     def find_problems(self) -> Iterator[Reason]:
-        """Yield why the application is not ready to run on this node, if it is not."""
+        """Yield why the service is not ready to run on this node, if it is not."""
         try:
             reason = self.find_readiness_problem(has_written_or_loaded_guard)
         except OSError as error:
@@ -86,7 +86,7 @@ class ServiceReadinessFeature(FitnessCheck):
             yield reason
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
-        """Mark this node as unfit if its application is not ready."""
+        """Mark this node as unfit if its service is not ready."""
         reason = context.problems.unfit_reason or self.find_readiness_problem()
         return context._replace(problems=context.problems._replace(unfit_reason=reason))
 

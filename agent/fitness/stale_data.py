@@ -18,9 +18,9 @@ SERVICE_HAS_RUN_NAME = "service-has-run"
 
 
 def has_service(units: Iterable[str], installed_version: str | None) -> bool:
-    """Return whether a node with these units and this application version has a service.
+    """Return whether a node with these units and this version has a service.
 
-    The unit that only mounts the shared disk is none. An application needs no unit, because it may
+    The unit that only mounts the shared disk is none. A service needs no unit, because it may
     consist of pages in the node's Apache.
     """
     return bool(installed_version) or any(unit != DISK_UNIT for unit in units)

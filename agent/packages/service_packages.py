@@ -33,7 +33,7 @@ def read_service_packages(paths: Paths) -> dict[str, InstalledPackage]:
 
 
 def read_listed_packages(paths: Paths) -> tuple[str, ...]:
-    """Return the `packages` of `[service]`, or none if the application has no such table."""
+    """Return the `packages` of `[service]`, or none if the service has no such table."""
     description = read_optional_text(paths.config_dir / "setup/service.json") or ""
     with contextlib.suppress(ValueError, TypeError, KeyError):
         return tuple(map(str, json.loads(description)["packages"]))

@@ -8,10 +8,10 @@ from agent.config.timing import CANARY_START_TIMEOUT_SECONDS, Timing
 from agent.protocol.directory_report import DirectoryReport
 from agent.protocol.local_status import (
     AlertStatus,
-    ApplicationStatus,
     LocalService,
     NodeProblems,
     SoftwareStatus,
+    VersionStatus,
 )
 
 
@@ -33,7 +33,7 @@ class ClusterContext(NamedTuple):
 
     # The status of this node.
     software: SoftwareStatus = SoftwareStatus()
-    application: ApplicationStatus = ApplicationStatus()
+    application: VersionStatus = VersionStatus()
     service: LocalService = LocalService()
     problems: NodeProblems = NodeProblems()
     alerts: AlertStatus = AlertStatus()

@@ -50,8 +50,8 @@ class SoftwareStatus(NamedTuple):
         return self.failed_trial is not None
 
 
-class ApplicationStatus(NamedTuple):
-    """The version of the operator's application on this node, and the node's part in a rollout."""
+class VersionStatus(NamedTuple):
+    """The version of the operator's service on this node, and the node's part in a rollout."""
 
     proven_version: str | None = None  # See `Marker.proven_version`.
     # The version that is set up, whether or not it has served.

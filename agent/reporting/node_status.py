@@ -208,7 +208,7 @@ class NodeStatus:
 
     # ---- Versions of the service
 
-    # The application's version, if a release names one and it has served on this node.
+    # The version, if a release names one and it has served on this node.
     application: Annotated[str | None, "application"] = None
     installation_problem: Annotated[str | None, "setup"] = None  # Why it is not installed yet.
     failed_setup: Annotated[FailedSetup | None, "failed_setup", OMIT_IF_DEFAULT] = None

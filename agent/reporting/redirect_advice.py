@@ -1,6 +1,6 @@
 """Point out a service check that only gets a redirect to HTTPS.
 
-A proxy sends that redirect without asking the application, so the check passes during a hang.
+A proxy sends that redirect without asking the service, so the check passes during a hang.
 """
 
 import json
@@ -53,7 +53,7 @@ def find_checked_http_url(check: str) -> str | None:
 def fetch_https_redirect(url: str) -> str | None:
     """Request a URL, and return the target if it redirects to its own path, or to /, over HTTPS.
 
-    A redirect to any other page, such as a login form, usually comes from the application.
+    A redirect to any other page, such as a login form, usually comes from the service.
     """
     with create_session() as session:
         response = http_request(session, url, max_body_bytes=0)

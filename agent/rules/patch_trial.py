@@ -25,7 +25,7 @@ from agent.protocol.patch_trial_record import (
     PeerCondition,
 )
 from agent.protocol.rank import Tier
-from agent.protocol.rollout import APPLICATION_FAULT_CODES, APPLICATION_TRIAL_SECONDS
+from agent.protocol.rollout import VERSION_FAULT_CODES, VERSION_TRIAL_SECONDS
 from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.rules.update_order import find_rollout_node, is_peer_manually_stopped
@@ -87,7 +87,7 @@ def watch_active_peer(previous: ActivePeer | None, result: CycleResult) -> Activ
         peer = peer._replace(restart_count=previous.restart_count)
     if previous.condition != peer.condition or has_crashed_since(previous, marker):
         return peer
-    has_lasted_trial_period = now - previous.since >= APPLICATION_TRIAL_SECONDS
+    has_lasted_trial_period = now - previous.since >= VERSION_TRIAL_SECONDS
     return peer._replace(since=previous.since, has_lasted_trial_period=has_lasted_trial_period)
 
 
@@ -117,7 +117,7 @@ def has_service_fault(marker: Marker) -> bool:
     if marker.is_active:
         return code == "service_failed"  # The other codes also occur during a normal start.
     # A start that timed out loses its code in the peer's state file.
-    return bool(marker.node_outage) and code in ("", *APPLICATION_FAULT_CODES)
+    return bool(marker.node_outage) and code in ("", *VERSION_FAULT_CODES)
 
 
 def has_lost_active_role(previous: ActivePeer, peer: ActivePeer | None, markers: Markers) -> bool:
@@ -185,7 +185,7 @@ def judge_patch_trial(
     if not pending or pending.kind != UpdateKind.OS_PATCH:
         return trial
     due_at = int(pending.target)  # This time identifies the round of updates.
-    # The failure of a new application version says nothing about the OS updates.
+    # The failure of a new version says nothing about the OS updates.
     if find_rollout_node(context):
         return trial._replace(peers_on_trial=(), role_losses=0)
     if trial.due_at != due_at:

@@ -1,4 +1,4 @@
-"""Choose the canary, the node that tries a new application version first, and say when it may."""
+"""Choose the canary, the node that tries a new version first, and say when it may."""
 
 from typing import NamedTuple
 
@@ -27,7 +27,7 @@ def is_declining_takeover(marker: Marker) -> bool:
 
 
 def choose_canary(rollout: RolloutContext) -> str | None:
-    """Return the best passive node to try a new application version first, or None if none can."""
+    """Return the best passive node to try a new version first, or None if none can."""
     if rollout.canary_of_start:
         return rollout.canary_of_start
     peers = rollout.eligible_peers
@@ -77,10 +77,10 @@ def find_operator_hold(rollout: RolloutContext, canary: str) -> str | None:
 
 
 def are_peer_agents_up_to_date(rollout: RolloutContext) -> bool:
-    """Return whether all reachable peers run the agent that an application rollout requires.
+    """Return whether all reachable peers run the agent that a rollout requires.
 
-    A release may contain both a new agent and a new application. The peers then get the agent
-    first. The active node gets it later, after a handover, which may need the new application.
+    A release may contain both a new agent and a new version. The peers then get the agent
+    first. The active node gets it later, after a handover, which may need the new version.
     """
     markers = rollout.reachable_peers.values()
     software = rollout.cluster.software

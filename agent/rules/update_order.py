@@ -82,7 +82,7 @@ def find_nodes_updating_first(
     `markers` has the heartbeat of each reachable peer. A peer is "proven" once it has shown that it
     works after its last update.
 
-    OS patches wait for agent updates and application rollouts, and rollouts wait for agent updates.
+    OS patches wait for agent updates and rollouts, and rollouts wait for agent updates.
     An update that has begun waits for nothing. These dependencies have no cycle, so they cannot
     deadlock.
     """
@@ -134,7 +134,7 @@ def find_nodes_updating_first(
 
 
 def find_rollout_node(context: ClusterContext) -> str | None:
-    """Return the node that is installing or trying a new application version, or None."""
+    """Return the node that is installing or trying a new version, or None."""
     step = context.application.rollout_step
     idle_states = (RolloutState.NOT_STARTED, RolloutState.WAITING, RolloutState.FAILED)
     return None if step.state in idle_states else step.node
@@ -159,7 +159,7 @@ def describe_update_blocker(
     # An absent or updating node holds up all others. Among idle nodes, the least preferred goes
     # first.
     blocker = min(names, key=lambda name: (name in idle, -context.order.index(name)))
-    # This node is the blocker if its OS patches wait for its own application rollout.
+    # This node is the blocker if its OS patches wait for its own rollout.
     if blocker == context.node_name or blocker in markers:
         return blocker
     return f"{blocker}, which is unreachable"
@@ -184,7 +184,7 @@ def is_preferred_node(context: ClusterContext, markers: Markers) -> bool:
         return False
     if context.application.is_canary:
         return True
-    # A new version of the application may be what the updated nodes need, so it gets its trial.
+    # A new version of the service may be what the updated nodes need, so it gets its trial.
     rollout_state = context.application.rollout_step.state
     has_canary = rollout_state in (RolloutState.MOVING, RolloutState.ON_TRIAL)
     return context.software.has_last_good_packages and not has_canary

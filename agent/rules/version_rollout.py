@@ -1,4 +1,4 @@
-"""The state machine with which the active node rolls out a new application version.
+"""The state machine with which the active node rolls out a new version.
 
 One node, the canary, installs the version and serves with it on trial before the others get it.
 Only one node is active, so it decides alone. It publishes each decision as a rollout step, so that
@@ -61,7 +61,7 @@ def is_step_committed(step: RolloutStep, context: ClusterContext, markers: Marke
 
 
 def decide_rollout_step(rollout: RolloutContext) -> RolloutStep:
-    """Return the next step of the application rollout, or the last step if nothing has changed.
+    """Return the next step of the rollout, or the last step if nothing has changed.
 
     An installation can cut a node off, for example by enabling a firewall. The next version may do
     the same, so the rollout does not go on to a node whose loss would cost the majority.
@@ -146,7 +146,7 @@ def begin_rollout(rollout: RolloutContext) -> RolloutStep:
 
 
 def is_first_rollout(rollout: RolloutContext) -> bool:
-    """Return whether this node has never seen a rollout step, for any application version."""
+    """Return whether this node has never seen a rollout step, for any version."""
     return not rollout.last_step.version
 
 
@@ -166,7 +166,7 @@ def has_target_version_served(rollout: RolloutContext) -> bool:
 
 
 def adopt_failure_from_before_first_rollout(rollout: RolloutContext) -> RolloutStep | None:
-    """Return a step that fails the first rollout if a peer reports an application error, or None.
+    """Return a step that fails the first rollout if a peer reports a version error, or None.
 
     Before the first rollout, nodes install a version without being told to. Their failure does not
     count if the operator has published the version again in order to retry it.
@@ -195,7 +195,7 @@ def start_canary_setup(rollout: RolloutContext) -> RolloutStep:
 
 
 def advance_waiting_step(rollout: RolloutContext) -> RolloutStep:
-    """Return the next step of a blocked application rollout, which resumes as soon as it can.
+    """Return the next step of a blocked rollout, which resumes as soon as it can.
 
     If a canary node has already begun to install the new version, only that node may continue. The
     version may have broken the canary, and must not break a second node.
@@ -307,7 +307,7 @@ def advance_trial_step(rollout: RolloutContext) -> RolloutStep:
     """
     step = rollout.last_step
     canary = step.node
-    report = rollout.application_reports.get(canary) if canary else None
+    report = rollout.version_reports.get(canary) if canary else None
     if report and report.proven_version == step.version:
         return choose_next_rollout_node(rollout)
     if report and report.application_error:
@@ -402,7 +402,7 @@ def advance_proven_step(rollout: RolloutContext) -> RolloutStep:
     step = rollout.last_step
     is_any_node_installing = step.node is not None
     if is_any_node_installing:
-        for name, report in rollout.application_reports.items():
+        for name, report in rollout.version_reports.items():
             if report.installed_version == step.version and report.application_error:
                 return rollout.make_failed_step(name, report.application_error)
     return choose_next_rollout_node(rollout)

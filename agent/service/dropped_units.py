@@ -1,4 +1,4 @@
-"""Find the units that an earlier version of the application enabled, and the current one does not.
+"""Find the units that an earlier version of the service enabled, and the current one does not.
 
 setup.py gives each of them a drop-in with `PartOf=active.target`. So they remain managed units, and
 they and their dependencies keep their start guards. But the agent neither starts nor misses them.
@@ -11,15 +11,15 @@ from agent.util.paths import DROPPED_DROP_IN, Paths
 
 
 def list_dropped_units(paths: Paths) -> set[str]:
-    """Return the units that setup.py has marked as no longer enabled by the application."""
+    """Return the units that setup.py has marked as no longer enabled by the version."""
     drop_ins = paths.dropped_units_dir.glob(f"*.d/{DROPPED_DROP_IN}")
     return {drop_in.parent.stem for drop_in in drop_ins}
 
 
 def find_retired_units(units: Units) -> set[str]:
-    """Return the stopped units that are left over from an earlier version of the application.
+    """Return the stopped units that are left over from an earlier version of the service.
 
-    setup.py marks a unit as dropped, with a drop-in, when the application no longer enables it. The
+    setup.py marks a unit as dropped, with a drop-in, when the version no longer enables it. The
     result has these units, and the units that belong to the service only through them.
     """
     unused = {name for name, unit in units.items() if f"/{DROPPED_DROP_IN}" in unit["DropInPaths"]}

@@ -1,4 +1,4 @@
-"""Find the units that a new application version has installed for the service, but not enabled."""
+"""Find the units that a new version has installed for the service, but not enabled."""
 
 import contextlib
 

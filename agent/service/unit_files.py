@@ -43,7 +43,7 @@ def list_installation_directories(paths: Paths) -> list[Path]:
     """Return the unit directories into which packages and administrators install files.
 
     This leaves out /run, whose files are created anew after each boot, and the directory in which
-    the cluster marks the units that the application no longer enables.
+    the cluster marks the units that the version no longer enables.
     """
     return [
         directory

@@ -143,7 +143,7 @@ def install_rollback_files(paths: Paths, changed: FileContents) -> None:
 
 
 def write_index_page(paths: Paths) -> None:
-    """Write the cluster's index.html, unless the application has provided its own."""
+    """Write the cluster's index.html, unless the service has provided its own."""
     index_path = paths.document_root / "index.html"
     page = read_optional_text(index_path)
     # The cluster's own page and Apache's default page are recognized by their text.
@@ -333,7 +333,7 @@ def activate_installed_files(paths: Paths, settings: AgentSettings, units: list[
         raise
     os.sync()
     paths.installed_flag.touch()
-    # The cluster's own installation is complete, so install the operator's application.
+    # The cluster's own installation is complete, so install the operator's service.
     run_logged_command("systemctl", "start", "--no-block", "setup.service")
     if paths.rollback_list.exists():
         # This is an update, which is rolled back unless the agent works with it. The flag says that

@@ -49,7 +49,7 @@ def uninstall_node(paths: Paths, settings: AgentSettings) -> None:
     require_no_shared_directories(paths)
     # systemd is queried directly, because the records of a stopped agent may be stale.
     managed = refresh_service_status(paths, (ACTIVE_TARGET,)).managed_units or ()
-    # Refuse while any unit is still tied to `active.target`. Units that the application no longer
+    # Refuse while any unit is still tied to `active.target`. Units that the version no longer
     # enables (dropped) do not count, and neither does the cluster's own unit for the shared disk.
     joined = {unit.name for unit in managed if unit.pulled_in_by in (None, ACTIVE_TARGET)}
     if remaining := joined - list_dropped_units(paths) - {DISK_UNIT}:

@@ -30,7 +30,7 @@ from deploy.cluster.plan import Plan, assign_addresses
 from deploy.cluster.setup_files import SetupFiles, format_checksums
 from deploy.cluster.traffic_manager import ARM_TEMPLATE_SCHEMA
 from deploy.release.signing import compute_key_fingerprint
-from deploy.release.version_content import build_application_files
+from deploy.release.version_content import build_version_files
 
 TEMPLATE_PARAMETERS = {
     # The key has 64 digits, and may be followed by a line ending.
@@ -104,7 +104,7 @@ def build_arm_template(
 
     The template contains only a fingerprint of the cluster key. The key itself is a parameter.
     """
-    setup = build_application_files(plan.settings)
+    setup = build_version_files(plan.settings)
     placeholders = choose_placeholders(plan, setup)
     scope = ResourceGroupScope(placeholders.subscription, plan.settings.name)
     plan = assign_addresses(

@@ -28,7 +28,7 @@ from deploy.release.edit import (
 from deploy.release.key_evidence import depends_on_key
 from deploy.release.published_secrets import review_secrets
 from deploy.release.signing import RECOVER_HINT, format_allowed_signers, read_public_key
-from deploy.release.version_content import build_application_files
+from deploy.release.version_content import build_version_files
 from deploy.state_dir import StateDir, get_state_dir
 from deploy.status.judging.running_cluster import RunningCluster
 from deploy.util.files import is_writable, write_json
@@ -94,7 +94,7 @@ def user_data_command(
     state = cluster.state or get_state_dir(cluster.settings.name)
     release = cluster.release
     settings = build_plan(load_node_settings(overrides, state, release)).settings
-    setup_files = build_application_files(settings, partial(click.echo, err=True))
+    setup_files = build_version_files(settings, partial(click.echo, err=True))
     validate_cluster_key_file(release, key_file or state.key_file)
     running = RunningCluster(None, release, state.path)
     for message in review_secrets(settings, release, key_file or state.key_file, running):

@@ -19,7 +19,7 @@ from deploy.lab import LOAD_BALANCER_IP
 from deploy.operations.change.settings_in_release import validate_planned_settings
 from deploy.release.published_secrets import review_secrets
 from deploy.release.site_releases import load_cached_release
-from deploy.release.version_content import build_application_files
+from deploy.release.version_content import build_version_files
 from deploy.state_dir import apply_saved_region, get_state_dir
 from deploy.status.judging.running_cluster import RunningCluster
 
@@ -43,7 +43,7 @@ def plan_command(
         validate_shared_disk_size(plan)
         validate_subnet_group(plan)
     # The files are read only to validate them.
-    build_application_files(plan.settings, partial(click.echo, err=True))
+    build_version_files(plan.settings, partial(click.echo, err=True))
     state = get_state_dir(settings.name)
     validate_planned_settings(settings, state)
     release = load_cached_release(state.path) if settings.secrets else None

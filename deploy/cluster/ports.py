@@ -130,7 +130,7 @@ def parse_forwarded_ports(settings: Settings) -> tuple[Port, ...]:
 def validate_cluster_port(number: int, forwarded: tuple[Port, ...]) -> None:
     """Raise `CommandError` if the cluster's own web server cannot use this port number.
 
-    Only port 80 may be shared with the application. These limits apply to new clusters; the agent
+    Only port 80 may be shared with the service. These limits apply to new clusters; the agent
     itself accepts more ports.
     """
     if not 1 <= number <= MAX_PORT_NUMBER or number in {SSH_PORT, *FORBIDDEN_PROBE_PORTS}:
@@ -155,7 +155,7 @@ def is_port_forwarded(forwarded: tuple[Port, ...], number: int) -> bool:
 def build_balancer_url(address: str, forwarded: tuple[Port, ...], cluster_port: int) -> str:
     """Build the URL at which the `status` command checks the load balancer.
 
-    The scheme is `http` if the cluster's own web server is behind it, `tcp` if only the application
+    The scheme is `http` if the cluster's own web server is behind it, `tcp` if only the service
     is, and `udp` if there is nothing to connect to.
     """
     if is_port_forwarded(forwarded, cluster_port):

@@ -1,4 +1,4 @@
-"""Reads and packages the files of the `setup` setting, which install the operator's application.
+"""Reads and packages the files of the `setup` setting, which install the operator's service.
 
 Every node gets the files and runs the first one once. They are embedded in the cloud-init user data
 if they fit and belong to no `[service]`. Otherwise nodes download their encrypted copies
@@ -39,7 +39,7 @@ FILE_NAME_PATTERN = re.compile(r"(?!.{101})\.?[A-Za-z0-9_][A-Za-z0-9._@+~-]*")
 def read_setup_files(
     paths: Iterable[str], *, has_script: bool = True, has_installer: bool = False
 ) -> dict[str, bytes]:
-    """Read the application's setup files and return their contents by file name.
+    """Read the version's setup files and return their contents by file name.
 
     Only the installer of `[service]` can join the parts of a large file. Raise `CommandError` if a
     file is unreadable, badly named or too large, or could not run on a node.

@@ -114,7 +114,7 @@ def render_settings(unit: Unit) -> str:
             if is_preparation or not SUPERVISION_PATTERN.fullmatch(key):
                 lines.append(f"{key}={expand_unit_name(value, unit)}")
     if any(re.match(r"(Load|Set|Import)Credential\w*=.", line) for line in lines):
-        # The application may know its secrets by their full path.
+        # The version may know its secrets by their full path.
         own_path = f"/run/credentials/{unit.name}".replace("\\", "\\\\")
         lines.append(f"BindReadOnlyPaths=-/run/credentials/%n:{own_path}")
     if unit["DynamicUser"] == "yes":  # Another user would take over the unit's directories.

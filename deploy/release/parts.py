@@ -1,4 +1,4 @@
-"""Cuts large application files into parts, and keeps the parts' names out of messages."""
+"""Cuts large version files into parts, and keeps the parts' names out of messages."""
 
 from collections.abc import Iterable, Mapping
 

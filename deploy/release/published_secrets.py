@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Protocol
 
-from agent.config.release import Application, Release
+from agent.config.release import PublishedVersion, Release
 from deploy import CommandError
 from deploy.cluster.secret_files import read_secret_files
 from deploy.cluster.settings import Settings
@@ -26,7 +26,7 @@ class ServingCluster(Protocol):
         """The last version that has passed its trial, or None if no node reports one."""
 
     @property
-    def serving_application(self) -> Application | None:
+    def serving_entry(self) -> PublishedVersion | None:
         """The release entry of that version, or the latest one if that cannot be found."""
 
     @property
@@ -66,7 +66,7 @@ def load_secrets(
     has_new_files = setup is not None and not has_files(latest, setup, key_file)
     has_failed = cluster is not None and cluster.has_latest_version_failed
     if cluster and (has_new_files or has_failed or not published.keys() >= set(missing)):
-        serving = cluster.serving_application
+        serving = cluster.serving_entry
         serving_secrets = decrypt_secrets(serving, key_file) or {}
         is_revert = has_new_files and has_files(serving, setup or {}, key_file)
         if is_revert or (has_failed and have_same_files(latest, serving, key_file)):
@@ -83,19 +83,21 @@ def load_secrets(
     return secrets
 
 
-def has_files(application: Application | None, setup: SetupFiles, key_file: Path) -> bool:
+def has_files(application: PublishedVersion | None, setup: SetupFiles, key_file: Path) -> bool:
     """Return whether a published version consists of exactly these files."""
     return decrypt_checksums(application, key_file)[1] == format_checksums(setup)
 
 
-def have_same_files(first: Application | None, second: Application | None, key_file: Path) -> bool:
+def have_same_files(
+    first: PublishedVersion | None, second: PublishedVersion | None, key_file: Path
+) -> bool:
     """Return whether two published versions differ at most in their secrets."""
     return decrypt_checksums(first, key_file)[1] == decrypt_checksums(second, key_file)[1]
 
 
 def is_serving_version_unread(cluster: ServingCluster) -> bool:
     """Return whether the nodes serve a version whose release is not at hand, as in `plan`."""
-    serving = cluster.serving_application
+    serving = cluster.serving_entry
     return cluster.proven_version not in (None, serving.version if serving else None)
 
 
@@ -114,7 +116,7 @@ def review_secrets(
             raise
 
     def is_published(name: str, content: bytes) -> bool:
-        versions = (release.application, cluster.serving_application) if release else ()
+        versions = (release.application, cluster.serving_entry) if release else ()
         return any((decrypt_secrets(v, key_file) or {}).get(name) == content for v in versions)
 
     latest = decrypt_secrets(release.application if release else None, key_file) or {}

@@ -5,7 +5,7 @@ The record is one key of `release.json`.
 
 from collections.abc import Collection, Iterator
 
-from agent.config.release import Application, Release
+from agent.config.release import PublishedVersion, Release
 from agent.config.service_stop import STOP_KEY, ServiceStop, parse_service_stop
 from agent.util.json_codec import to_json
 from deploy import CommandError
@@ -114,8 +114,8 @@ def move_data_to_canary(release: Release, name: str, version: str) -> Release:
     return set_service_stop(release, stop)
 
 
-def require_version_of_stop(release: Release, version: str) -> tuple[ServiceStop, Application]:
-    """Return a release's stop and application. Raise `CommandError` if either has changed."""
+def require_version_of_stop(release: Release, version: str) -> tuple[ServiceStop, PublishedVersion]:
+    """Return a release's stop and version. Raise `CommandError` if either has changed."""
     stop = get_service_stop(release)
     if not (stop and stop.node and release.application and release.application.version == version):
         raise CommandError(

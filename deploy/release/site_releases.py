@@ -19,7 +19,7 @@ from agent.config.release import (
     MAX_AGENT_BYTES,
     MAX_RELEASE_BYTES,
     MAX_SIGNATURE_BYTES,
-    Application,
+    PublishedVersion,
     Release,
     parse_cluster_id,
 )
@@ -54,7 +54,7 @@ from deploy.release.signing import (
 )
 from deploy.release.version_encryption import (
     decrypt_checksums,
-    get_application_file_path,
+    get_version_file_path,
     parse_checksums,
 )
 from deploy.state_dir import CACHED_RELEASE_FILE, PENDING_PUBLICATION_FILE
@@ -543,10 +543,10 @@ def collect_companion_files(signed: SignedRelease, code: bytes | None) -> dict[s
     return {path: data for path, data in sorted(files.items()) if data}
 
 
-def download_application_files(
-    site: ReleaseSite, application: Application, key_files: Sequence[Path]
+def download_version_files(
+    site: ReleaseSite, application: PublishedVersion, key_files: Sequence[Path]
 ) -> Mapping[str, bytes]:
-    """Download and decrypt the application's files, or return {} if any is missing or corrupt.
+    """Download and decrypt the version's files, or return {} if any is missing or corrupt.
 
     The first key must decrypt the list of files. Each file may be encrypted with any of the keys.
     """
@@ -554,7 +554,7 @@ def download_application_files(
     setup = SpooledFiles()
     for name, digest in parse_checksums(checksums).items():
         encrypted = site.read(
-            get_application_file_path(application, name),
+            get_version_file_path(application, name),
             PART_BYTES + ENCRYPTION_OVERHEAD_BYTES,
         )
         if encrypted is None:

@@ -13,7 +13,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 
 from agent.config.installed_secrets import SECRET_NAMES_FILE
-from agent.config.release import Application, Release
+from agent.config.release import PublishedVersion, Release
 from agent.version.download.parts import PART_BYTES
 from agent.version.install.description import (
     CHECK_PROGRAM_NAME,
@@ -29,7 +29,7 @@ from deploy.release.site_releases import ReleaseSite
 from deploy.release.version_encryption import (
     decrypt_checksums,
     decrypt_secrets,
-    get_application_file_path,
+    get_version_file_path,
     parse_checksums,
 )
 
@@ -46,7 +46,7 @@ class LocalVersion(NamedTuple):
     secret_paths: tuple[str, ...] = ()  # These files are checked for outdated values.
 
 
-class ApplicationChanges(NamedTuple):
+class VersionChanges(NamedTuple):
     """How the files and secrets of two releases differ."""
 
     lines: list[str]
@@ -57,7 +57,10 @@ class Version:
     """The files of one version, sorted into those of `[service]` and the other setup files."""
 
     def __init__(
-        self, application: Application | None, key_file: Path, read: Callable[[str], bytes | None]
+        self,
+        application: PublishedVersion | None,
+        key_file: Path,
+        read: Callable[[str], bytes | None],
     ) -> None:
         """Take the digests from `application`. `read` returns a file by its name, or None."""
         self._read = read
@@ -113,9 +116,9 @@ class Version:
         return [path for path in paths if is_below(path, directory)]
 
 
-def compare_applications(
+def compare_version_entries(
     before: Release | None, after: Release, key_file: Path, site: ReleaseSite, local: LocalVersion
-) -> ApplicationChanges:
+) -> VersionChanges:
     """Name the files, the keys of `[service]` and the secrets that a release changes.
 
     The `site` has the files of the release `before`, and `local` has those of the new one.
@@ -123,7 +126,7 @@ def compare_applications(
     old = before.application if before else None
     new = after.application
     if (old and old.version) == (new and new.version):
-        return ApplicationChanges([], replaces_secret=False)
+        return VersionChanges([], replaces_secret=False)
     old_version = Version(old, key_file, partial(download_file, site, old, key_file))
     new_version = Version(new, key_file, local.setup.get)
     old_secrets = decrypt_secrets(old, key_file)
@@ -138,16 +141,16 @@ def compare_applications(
             " this computer cannot decrypt."
         )
     keeps_secrets = old_secrets is not None and old_secrets.items() <= new_secrets.items()
-    return ApplicationChanges(lines, replaces_secret=not keeps_secrets)
+    return VersionChanges(lines, replaces_secret=not keeps_secrets)
 
 
 def download_file(
-    site: ReleaseSite, application: Application | None, key_file: Path, name: str
+    site: ReleaseSite, application: PublishedVersion | None, key_file: Path, name: str
 ) -> bytes | None:
     """Return a decrypted file of a published version, or None if the site lacks it."""
     if not application:
         return None
-    path = get_application_file_path(application, name)
+    path = get_version_file_path(application, name)
     file = site.read(path, PART_BYTES + ENCRYPTION_OVERHEAD_BYTES)
     return run_openssl_enc("-d", key_file, file.data).stdout if file else None
 

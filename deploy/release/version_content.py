@@ -207,7 +207,7 @@ def read_configuration_files(settings: Settings) -> ConfigurationFiles:
     return mistakes.configuration
 
 
-def build_application_files(
+def build_version_files(
     settings: Settings, warn: Callable[[str], None] = lambda _message: None
 ) -> SetupFiles:
     """Return the files of a version of the service by name, and `warn` of likely mistakes.

@@ -1,9 +1,9 @@
-"""Packages the operator's application for a release, encrypted because the site may be public.
+"""Packages the operator's service for a release, encrypted because the site may be public.
 
 The files and their checksum list are encrypted with the cluster key. The version is a keyed digest,
 so nobody without that key can use it to confirm a guess at the content.
 
-The application's secrets are encrypted in the same way, but are part of the release itself. Its
+The version's secrets are encrypted in the same way, but are part of the release itself. Its
 signature authenticates them, and no digest of them is stored anywhere.
 """
 
@@ -13,7 +13,7 @@ import re
 from base64 import b64decode, b64encode
 from pathlib import Path
 
-from agent.config.release import Application
+from agent.config.release import PublishedVersion
 from deploy.cluster.secret_files import SecretFiles
 from deploy.cluster.setup_files import SetupFiles, format_checksums
 from deploy.release.signing import decrypt_text, encrypt_bytes, encrypt_text
@@ -32,10 +32,10 @@ SECRETS_PATTERN = rb'\{"[ -~]+"\}'
 """Matches decrypted secrets: a JSON object on one line, which maps each name to base64."""
 
 
-def build_application(
-    setup: SetupFiles, secrets: SecretFiles, previous: Application | None, key_file: Path
-) -> Application:
-    """Build a release's application entry: a version, encrypted checksums and encrypted secrets.
+def build_published_version(
+    setup: SetupFiles, secrets: SecretFiles, previous: PublishedVersion | None, key_file: Path
+) -> PublishedVersion:
+    """Build a release's entry for a version: its name, encrypted checksums and encrypted secrets.
 
     The version is a digest whose salt is carried over from the previous entry, so that a new
     cluster key does not change it. Unchanged files and secrets keep their version in any case.
@@ -55,7 +55,7 @@ def build_application(
         return previous._replace(
             encrypted_checksums=encrypted_checksums, encrypted_secrets=encrypted_secrets
         )
-    return Application(version, encrypted_checksums, encrypted_secrets=encrypted_secrets)
+    return PublishedVersion(version, encrypted_checksums, encrypted_secrets=encrypted_secrets)
 
 
 def derive_salt(key_file: Path) -> str:
@@ -68,8 +68,8 @@ def encrypt_checksums(salt: str, checksums: str, key_file: Path) -> str:
     return encrypt_text(f"# {salt}\n{checksums}".rstrip("\n"), key_file)
 
 
-def decrypt_checksums(application: Application | None, key_file: Path) -> tuple[str, str]:
-    """Return an application's salt and checksums, or two empty strings if they are unreadable."""
+def decrypt_checksums(application: PublishedVersion | None, key_file: Path) -> tuple[str, str]:
+    """Return a version's salt and checksums, or two empty strings if they are unreadable."""
     if application is None:
         return "", ""
     text = decrypt_text(application.encrypted_checksums, key_file, CHECKSUM_LIST_PATTERN)
@@ -84,8 +84,10 @@ def parse_checksums(checksums: str) -> dict[str, str]:
     return {name: digest for digest, name in map(str.split, checksums.splitlines())}
 
 
-def decrypt_secrets(application: Application | None, key_file: Path) -> dict[str, bytes] | None:
-    """Return an application's secrets by name, or None if the key does not decrypt them."""
+def decrypt_secrets(
+    application: PublishedVersion | None, key_file: Path
+) -> dict[str, bytes] | None:
+    """Return a version's secrets by name, or None if the key does not decrypt them."""
     if application is None or not application.encrypted_secrets:
         return {}
     text = decrypt_text(application.encrypted_secrets, key_file, SECRETS_PATTERN)
@@ -100,8 +102,8 @@ def format_secrets(secrets: SecretFiles) -> str:
     return json.dumps(encoded, sort_keys=True)
 
 
-def renew_salt(application: Application, key_file: Path) -> Application:
-    """Return the application entry with a salt for later versions that derives from this key."""
+def renew_salt(application: PublishedVersion, key_file: Path) -> PublishedVersion:
+    """Return the version entry with a salt for later versions that derives from this key."""
     _, checksums = decrypt_checksums(application, key_file)
     if not checksums:
         return application
@@ -120,21 +122,21 @@ def parse_version_label(setup: SetupFiles) -> str:
     return re.sub("[^!-~]+", " ", first_line)[:MAX_VERSION_LABEL_CHARS].strip()
 
 
-def encrypt_application_files(
-    setup: SetupFiles, application: Application | None, key_file: Path
+def encrypt_version_files(
+    setup: SetupFiles, application: PublishedVersion | None, key_file: Path
 ) -> SpooledFiles:
-    """Encrypt the application's files with the cluster key, and return them by release site path.
+    """Encrypt the version's files with the cluster key, and return them by release site path.
 
     The result is empty if `application` is None.
     """
     encrypted = SpooledFiles()
     if application:
         for name, data in setup.items():
-            path = get_application_file_path(application, name)
+            path = get_version_file_path(application, name)
             encrypted.add(path, [encrypt_bytes(data, key_file)])
     return encrypted
 
 
-def get_application_file_path(application: Application, name: str) -> str:
-    """Return the path on the release site of one file of an application version."""
+def get_version_file_path(application: PublishedVersion, name: str) -> str:
+    """Return the path on the release site of one file of a version."""
     return f"bootstrap/application/{application.version[-VERSION_HASH_CHARS:]}/{name}"

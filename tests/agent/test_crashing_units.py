@@ -10,13 +10,13 @@ from types import SimpleNamespace
 import pytest
 
 from agent.features import crashing_units
-from agent.protocol.local_status import ApplicationStatus
+from agent.protocol.local_status import VersionStatus
 from agent.protocol.rollout import UNPROVEN_VERSION, RolloutState, RolloutStep
 from agent.service.evaluate import evaluate_service
 from agent.service.records import ServiceRecord
 from agent.service.service_status import UnsteadyUnit
 from agent.service.systemd import ACTIVE_ENTER, ACTIVE_TARGET, STOP_UNIT, Unit
-from agent.version.rollout.node_progress import ApplicationState
+from agent.version.rollout.node_progress import VersionProgress
 from agent.version.rollout.version_trial import detect_crashing_unit
 from tests.agent.support.fake_systemd import write_program
 from tests.agent.support.node_warnings import read_warnings
@@ -118,8 +118,8 @@ def test_journal_is_asked_only_about_a_unit_that_may_be_crashing(
 def test_version_fails_only_for_a_crash_that_it_has_introduced(changes, fails):
     case = {"previous": OLD, "proven": UNPROVEN_VERSION, "own": (), "peer": ()} | changes
     step = RolloutStep(version=NEW, state=RolloutState.ON_TRIAL, previous_version=case["previous"])
-    state = ApplicationState(version=NEW, proven_version=case["proven"], rollout_step=step)
-    local = ApplicationStatus(crashing_units=(WORKER,), known_crashes=case["own"])
+    state = VersionProgress(version=NEW, proven_version=case["proven"], rollout_step=step)
+    local = VersionStatus(crashing_units=(WORKER,), known_crashes=case["own"])
     result = SimpleNamespace(
         context=SimpleNamespace(application=local),
         view=SimpleNamespace(markers={"node1": SimpleNamespace(known_crashes=case["peer"])}),

@@ -12,8 +12,8 @@ from agent.service.forgotten_units import find_forgotten_units
 from agent.service.records import ServiceRecord
 from agent.service.systemd import ACTIVE_TARGET, DISK_UNIT, STOP_UNIT, Unit
 from agent.util.paths import DROPPED_DROP_IN
-from agent.version.rollout.node_progress import ApplicationState
-from agent.version.rollout.rollout_feature import ApplicationUpdateFeature
+from agent.version.rollout.node_progress import VersionProgress
+from agent.version.rollout.rollout_feature import RolloutFeature
 from tests.agent.support.patch_agent import patch_agent
 from tests.protocol.support.rollouts import ImmediateWorker
 from tests.support.messages import assert_names
@@ -119,8 +119,8 @@ def test_canary_fails_if_new_version_ships_unit_that_nothing_starts(world, find_
     find_forgotten()
     background = SimpleNamespace(create_worker=lambda _: ImmediateWorker())
     executor = SimpleNamespace(paths=world.paths, settings=AgentSettings())
-    feature = ApplicationUpdateFeature(executor, background, 0)
-    starting = ApplicationState("2", proven_version="")
+    feature = RolloutFeature(executor, background, 0)
+    starting = VersionProgress("2", proven_version="")
     assert feature.reject_forgotten_units(starting) == starting
     state = feature.reject_forgotten_units(starting._replace(serving_since=1.0))
     assert_names(state.failure_reason, "worker.service")

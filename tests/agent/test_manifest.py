@@ -7,7 +7,7 @@ import time
 import pytest
 
 from agent.config.decryption import decrypt_bytes
-from agent.config.release import Application
+from agent.config.release import PublishedVersion
 from agent.util.background import BackgroundTasks
 from agent.util.http_types import CommandTimeoutError
 from agent.util.paths import Paths
@@ -35,7 +35,7 @@ def decrypter(tmp_path, monkeypatch):
 @pytest.fixture
 def application(decrypter):
     ciphertext = encrypt_text(f"# salt\n{CHECKSUMS}", decrypter.paths.cluster_key)
-    return Application("0b0b0b0b", ciphertext)
+    return PublishedVersion("0b0b0b0b", ciphertext)
 
 
 def test_slow_decryption_may_use_the_rest_of_the_run(decrypter, application, fake_program):

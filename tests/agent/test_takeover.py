@@ -16,7 +16,7 @@ from agent.features.port_warnings import (
     select_service_ports,
 )
 from agent.features.required_files import find_missing_files
-from agent.protocol.local_status import ApplicationStatus, LocalService
+from agent.protocol.local_status import LocalService, VersionStatus
 from agent.protocol.rank import Tier
 from agent.protocol.state import RolePhase
 from agent.rules.rollout_canary import is_declining_takeover
@@ -171,7 +171,7 @@ def test_active_node_warns_of_forwarded_port_on_loopback(world, monkeypatch):
 def test_ports_are_scanned_again_in_the_pass_in_which_the_service_starts(world, monkeypatch):
     identity = Identity("node1", "")
     node = SimpleNamespace(paths=world.paths, settings=None, identity=identity, role="")
-    context = SimpleNamespace(application=ApplicationStatus(), service=LocalService(units=(UNIT,)))
+    context = SimpleNamespace(application=VersionStatus(), service=LocalService(units=(UNIT,)))
     result = SimpleNamespace(context=context, view=SimpleNamespace(markers={}))
     feature = ServicePortsFeature(node, BackgroundTasks(), 0)
     scan_counts = []

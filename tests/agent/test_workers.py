@@ -7,7 +7,7 @@ import pytest
 from agent.service.query import add_failure_details
 from agent.service.service_status import ServiceState, ServiceStatus
 from agent.service.systemd import ACTIVE_ENTER, INACTIVE_ENTER, SERVICE_CHECK_UNIT, Unit
-from agent.version.rollout.node_progress import ApplicationState
+from agent.version.rollout.node_progress import VersionProgress
 from agent.version.rollout.version_trial import detect_unit_failure
 
 pytestmark = pytest.mark.wording
@@ -82,7 +82,7 @@ def test_failed_trial_leads_to_the_recipe(failed_units):
         restarted_units=(WORKER,),
         restart_count=1,
     )
-    state = detect_unit_failure(ApplicationState(baseline_restarts=0), service)
+    state = detect_unit_failure(VersionProgress(baseline_restarts=0), service)
     assert state.failed_unit == WORKER
     assert "crash" not in state.failure_reason
     assert RECIPE in state.failure_reason

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from deploy.cli.plan import plan_command
 from deploy.cluster.settings import load_settings
 from deploy.operations.project.init import build_example_files, create_new_files
-from deploy.release.version_content import build_application_files
+from deploy.release.version_content import build_version_files
 from tests.deploy import test_application
 from tests.deploy.support import fake_cluster
 from tests.docs.support.documents import DOCS_DIR
@@ -38,7 +38,7 @@ def add_settings(lines):
 
 def list_warnings():
     warnings = []
-    build_application_files(load_settings(Path("cluster.toml"), {}), warnings.append)
+    build_version_files(load_settings(Path("cluster.toml"), {}), warnings.append)
     return warnings
 
 

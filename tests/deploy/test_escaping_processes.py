@@ -7,7 +7,7 @@ import pytest
 from agent.update.embedded_files import EMBEDDED_FILES
 from deploy import CommandError
 from deploy.cluster.settings import load_settings
-from deploy.release.version_content import build_application_files
+from deploy.release.version_content import build_version_files
 from tests.deploy import test_application, test_unit_warnings
 from tests.deploy.support import fake_cluster
 from tests.support.builds import write_tree
@@ -25,7 +25,7 @@ PLAIN_UNIT = "[Service]\nExecStart=/opt/shop\n"
 
 def build(files, settings=SERVICE):
     write_tree(Path.cwd(), {"cluster.toml": settings, "shop.service": PLAIN_UNIT, **files})
-    return build_application_files(load_settings(Path("cluster.toml"), {}))
+    return build_version_files(load_settings(Path("cluster.toml"), {}))
 
 
 def build_with_file(destination, text, unit=PLAIN_UNIT):

@@ -24,7 +24,7 @@ from deploy.cluster.settings import load_settings
 from deploy.display.status import create_progress_display
 from deploy.display.upload import draw_upload_bar
 from deploy.release import service_files
-from deploy.release.version_content import build_application_files
+from deploy.release.version_content import build_version_files
 from deploy.util.checkout import DEFAULT_NODES_FILE
 from tests.deploy.support.user_data import make_user_data
 from tests.support.builds import LARGE_BYTES, write_tree
@@ -58,7 +58,7 @@ def write_project(tree, files=None, settings=""):
 
 
 def build():
-    return build_application_files(load_settings(Path("cluster.toml"), {}))
+    return build_version_files(load_settings(Path("cluster.toml"), {}))
 
 
 def read_archive(name="app.zip"):

@@ -6,7 +6,7 @@ import pytest
 
 from deploy import CommandError
 from deploy.cluster.settings import load_settings
-from deploy.release.version_content import build_application_files
+from deploy.release.version_content import build_version_files
 from tests.deploy import test_application
 from tests.deploy.support import fake_cluster
 from tests.docs.support.migration_recipe import PART_DIR, read_build_id, read_script_with_identify
@@ -53,7 +53,7 @@ def write_project(units=LISTED, files=None, entries="", settings="", table=""):
 
 def build(**changes):
     write_project(**changes)
-    return build_application_files(load_settings(Path("cluster.toml"), {}))
+    return build_version_files(load_settings(Path("cluster.toml"), {}))
 
 
 ACCEPTED = {

@@ -18,7 +18,7 @@ from deploy.operations.nodes.access import NodeAccess
 from deploy.operations.nodes.journals import format_entry, parse_entry
 from deploy.release.edit import build_next_release, reencrypt_release
 from deploy.release.signing import compute_key_fingerprint, write_key_file
-from deploy.release.version_encryption import build_application, renew_salt
+from deploy.release.version_encryption import build_published_version, renew_salt
 from tests.deploy.support.releases import FIRST_RELEASE, NODES
 from tests.support.messages import names, raises_naming
 
@@ -101,12 +101,12 @@ def test_replaced_key_encrypts_nothing(name, key_files):
 @pytest.mark.slow
 def test_old_salt_cannot_confirm_guess_of_later_secret(key_files):
     secrets = {"password": b"first"}
-    first = build_application(SETUP, secrets, None, key_files[0])
+    first = build_published_version(SETUP, secrets, None, key_files[0])
     release, _ = reencrypt_release(
         FIRST_RELEASE._replace(application=first), key_files, key_files[1]
     )
     renewed = renew_salt(release.application, key_files[1])
-    assert build_application(SETUP, secrets, renewed, key_files[1]) == renewed
-    later = build_application(SETUP, {"password": b"second"}, renewed, key_files[1])
-    guess = build_application(SETUP, {"password": b"second"}, first, key_files[0])
+    assert build_published_version(SETUP, secrets, renewed, key_files[1]) == renewed
+    later = build_published_version(SETUP, {"password": b"second"}, renewed, key_files[1])
+    guess = build_published_version(SETUP, {"password": b"second"}, first, key_files[0])
     assert later.version != guess.version

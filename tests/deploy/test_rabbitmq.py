@@ -4,7 +4,7 @@ import pytest
 
 from deploy import CommandError
 from deploy.cluster.settings import load_settings
-from deploy.release.version_content import build_application_files
+from deploy.release.version_content import build_version_files
 from tests.support.builds import write_tree
 from tests.support.messages import raises_naming
 
@@ -17,7 +17,7 @@ def build(directory, text, destination=ENV_FILE, places=SHARED):
     table = f'packages = ["rabbitmq-server"]\nunits = ["rabbitmq-server"]\n{places}\n'
     config = f'disk_gib = 4\n[service]\n{table}files = {{ "{destination}" = "name.conf" }}\n'
     write_tree(directory, {"cluster.toml": config, "name.conf": text})
-    return build_application_files(load_settings(directory / "cluster.toml", {}))
+    return build_version_files(load_settings(directory / "cluster.toml", {}))
 
 
 @pytest.mark.parametrize(

@@ -18,14 +18,14 @@ EXAMPLES = ("billing", "container", "mariadb", "postgresql", "sftp", "shop")
 PRINT_VERSIONS = """
 from pathlib import Path
 from deploy.cluster.settings import load_settings
-from deploy.release.version_content import build_application_files
-from deploy.release.version_encryption import build_application
+from deploy.release.version_content import build_version_files
+from deploy.release.version_encryption import build_published_version
 
 for config in sorted(Path.cwd().glob("*/cluster.toml")):
     settings = load_settings(config, {})
     secrets = {Path(name).name: Path(name).read_bytes() for name in settings.secrets}
-    files = build_application_files(settings)
-    print(config.parent.name, build_application(files, secrets, None, Path("key")).version)
+    files = build_version_files(settings)
+    print(config.parent.name, build_published_version(files, secrets, None, Path("key")).version)
 """
 
 

@@ -10,7 +10,7 @@ from agent.update.embedded_files import AGENT_FILES, SYSTEMD_FILES
 from agent.update.packing import pack_program
 from deploy.cluster.settings import load_settings
 from deploy.operations.project import init
-from deploy.release.version_content import build_application_files
+from deploy.release.version_content import build_version_files
 from deploy.util.checkout import CHECKOUT_DIR
 
 APPLE_DOUBLE = b"\x00\x05\x16\x07\x00\x02\x00\x00Mac OS X        \x00\x02\xb0"
@@ -50,7 +50,7 @@ def write_project(*entries):
 
 
 def build_version(directory="."):
-    return build_application_files(load_settings(Path(directory, "cluster.toml"), {}))
+    return build_version_files(load_settings(Path(directory, "cluster.toml"), {}))
 
 
 def check_out_as_windows_does():

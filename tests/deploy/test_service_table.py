@@ -11,7 +11,7 @@ import yaml
 from agent.version.install.description import DESCRIPTION_NAME, INSTALLER_NAME
 from deploy.cluster.settings import load_settings
 from deploy.cluster.setup_files import FILE_NAME_PATTERN, format_checksums
-from deploy.release.version_content import build_application_files
+from deploy.release.version_content import build_version_files
 from tests.deploy import test_application
 from tests.deploy.support import fake_cluster
 from tests.deploy.support.user_data import make_user_data
@@ -45,7 +45,7 @@ def config(tmp_path):
 def build(config, text=None):
     if text is not None:
         config.write_text(text)
-    return build_application_files(load_settings(config, {}))
+    return build_version_files(load_settings(config, {}))
 
 
 def describe(config, text=None):

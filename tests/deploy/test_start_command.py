@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from agent.protocol.rollout import APPLICATION_TRIAL_SECONDS
+from agent.protocol.rollout import VERSION_TRIAL_SECONDS
 from agent.util.json_codec import to_json
 from agent.util.node_warning import NodeWarning
 from deploy.operations.stop_start.resume_node import STABLE_SECONDS
@@ -42,7 +42,7 @@ def test_correction_is_installed_and_tried_before_any_standby_is_released(cluste
     nodes.publish(NEW)
     cluster.run_checked("start")
     assert nodes.runs == [("node2", NEW), ("node1", NEW)]
-    assert nodes.served_before_release >= APPLICATION_TRIAL_SECONDS
+    assert nodes.served_before_release >= VERSION_TRIAL_SECONDS
     assert [nodes[name].installed for name in NODES] == [NEW] * 3
     assert cluster.read_release().drained == []
 
@@ -53,7 +53,7 @@ def test_correction_that_has_served_before_is_watched_while_others_lack_it(clust
     nodes["node3"].proven = NEW
     cluster.run_checked("start")
     assert nodes.runs[0] == ("node3", NEW)
-    assert nodes.served_before_release >= APPLICATION_TRIAL_SECONDS
+    assert nodes.served_before_release >= VERSION_TRIAL_SECONDS
 
 
 def test_untried_correction_on_the_node_with_the_data_gets_its_trial(cluster, nodes):

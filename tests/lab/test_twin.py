@@ -22,7 +22,7 @@ from deploy.cli.check import NODE_CHECK_ARGV
 from deploy.lab.lab_record import require_lab
 from deploy.operations.check.merged_output import parse_findings
 from deploy.operations.lab.data_advice import fetch_local_data_advice
-from deploy.operations.lab.up_and_down import wait_for_application
+from deploy.operations.lab.up_and_down import wait_for_version
 from tests.lab.support.cluster import repeat_in_background, run_cli, run_lab
 from tests.lab.support.disk_lab import SLOW_SECONDS
 from tests.lab.support.marks import NO_LAB, parametrize_lab
@@ -72,7 +72,7 @@ class Pair:
         """Install both sites, and observe them until the exit stack is closed."""
         self.cluster.boot()
         self.twin.install()
-        assert wait_for_application(require_lab())
+        assert wait_for_version(require_lab())
         run_cli("failback", "never")  # A failback would disturb the next event.
         self.lab.start_sampling()
         stack.callback(self.lab.stop_sampling)

@@ -36,7 +36,7 @@ def test_new_version_is_tested_on_one_node_before_others_install_it(seed, make_r
     last, first, *rest = simulation.order
     began = {name: at for at, name, what, *_ in simulation.rollout_log if what == "sets up"}
     assert [*began] == [first, last, *rest]
-    assert began[last] - began[first] > AGENT.APPLICATION_TRIAL_SECONDS
+    assert began[last] - began[first] > AGENT.VERSION_TRIAL_SECONDS
     assert simulation.active_history() == ["node1", first, "node1"], simulation.rollout_log
 
 

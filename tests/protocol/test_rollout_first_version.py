@@ -54,7 +54,7 @@ def test_corrected_version_reaches_a_working_node_only_after_its_trial(
         assert simulation.now < 300
         simulation.run_for(1)
     simulation.publish_all(3, "two")
-    simulation.run_for(AGENT.APPLICATION_TRIAL_SECONDS - 5)
+    simulation.run_for(AGENT.VERSION_TRIAL_SECONDS - 5)
     assert simulation.installed_version("node3") == "one"
     simulation.run_for(300)
     assert simulation.installed_version("node3") == expected, simulation.rollout_log

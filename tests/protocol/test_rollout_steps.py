@@ -119,7 +119,7 @@ def describe_next_step(last, situation, agent=AGENT):
         {name: make_marker(name, **what) for name, what in nodes.items()},
     )
     state = AGENT.ElectionState("", 0.0, role="serving", term=TERM)
-    wanted = AGENT.Application("two", "")
+    wanted = AGENT.PublishedVersion("two", "")
     defaults = make_release(2, application=wanted, **release_fields)
     cycle_result = AGENT.CycleResult(state, context, view, AGENT.parse_reason("it is active"))
     after = agent.decide_rollout_step(

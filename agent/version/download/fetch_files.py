@@ -31,9 +31,9 @@ from agent.version.install.setup_state import (
     VERSION_HASH_CHARS,
     SetupError,
     SetupPaths,
-    read_application_entries,
     read_checksums,
     read_version,
+    read_version_entries,
 )
 
 DOWNLOAD_PAUSES_SECONDS = (1, 2, 4, 8, 15, 30)
@@ -95,13 +95,13 @@ def find_source_version(paths: SetupPaths) -> str:
     """
     if version := read_version(paths):
         return version
-    entries = read_application_entries(paths)
+    entries = read_version_entries(paths)
     return str(entries[0]["version"][-VERSION_HASH_CHARS:]) if entries else ""
 
 
 def explain_failed_first_download(paths: SetupPaths, site_url: str) -> str:
     """Return why a new VM has not got its files from a release."""
-    if not read_application_entries(paths):
+    if not read_version_entries(paths):
         return (
             f"The node has received no release with the service from {site_url}/release.json."
             " If it cannot reach that address, `journalctl -u setup.service` has the error."

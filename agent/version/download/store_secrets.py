@@ -26,10 +26,10 @@ from agent.version.install.setup_state import (
     VERSION_HASH_CHARS,
     SetupError,
     SetupPaths,
-    read_application_entries,
     read_checksums,
     read_lines,
     read_version,
+    read_version_entries,
     write_lines,
 )
 
@@ -57,7 +57,7 @@ def find_released_version(paths: SetupPaths) -> dict[str, Any] | None:
     """
     wait_for_first_release(paths)
     wanted_version = read_version(paths)
-    for application in read_application_entries(paths):
+    for application in read_version_entries(paths):
         if application.get("secrets") and application["version"].endswith(wanted_version):
             return application
     return None

@@ -1,7 +1,7 @@
 """Turns the placeholder files in shared directories, such as `.keep`, into their directories.
 
 Git cannot store an empty directory, so a generated project has such a file in each directory for
-uploads or caches. The shared disk would hide the file, but the application needs the directory.
+uploads or caches. The shared disk would hide the file, but the service needs the directory.
 """
 
 import contextlib

@@ -114,7 +114,7 @@ def is_version_proven(paths: Paths) -> bool:
     return bool(proven) and proven == read_lines(paths.setup_checksums)
 
 
-def read_application_entries(paths: SetupPaths) -> list[dict[str, Any]]:
+def read_version_entries(paths: SetupPaths) -> list[dict[str, Any]]:
     """Return the "application" entry of each downloaded release.json, newest first.
 
     An entry has the "version" of the operator's service and its encrypted "secrets".

@@ -4,7 +4,7 @@ from typing import Annotated, NamedTuple
 
 
 class FailedSetup(NamedTuple):
-    """An installation of an application version that has failed, and that the node retries."""
+    """An installation of a version that has failed, and that the node retries."""
 
     # Of an earlier version, the node knows only the hash, or "" if it got it at its first boot.
     version: Annotated[str, "version"] = ""

@@ -1,10 +1,10 @@
-"""Decrypt and read an application's manifest, which lists its files in `sha256sum` format."""
+"""Decrypt and read a version's manifest, which lists its files in `sha256sum` format."""
 
 import re
 import time
 
 from agent.config.cluster_keys import read_keys
-from agent.config.release import Application
+from agent.config.release import PublishedVersion
 from agent.update.release_client import decrypt_with_keys
 from agent.util.background import BackgroundTasks, BackgroundWorker
 from agent.util.bounded_commands import COMMAND_TIMEOUT_SECONDS
@@ -18,14 +18,14 @@ SETUP_FILE_NAME_COLUMN = 66  # `sha256sum` prints 64 digits and two spaces befor
 MAX_DECRYPTION_SECONDS = 180  # This leaves a busy node several runs.
 
 
-def list_application_files(checksums: str) -> list[str]:
+def list_version_files(checksums: str) -> list[str]:
     """Return the file names in a text that has the format of `sha256sum` output."""
     names = [line[SETUP_FILE_NAME_COLUMN:] for line in checksums.splitlines()]
     return [name for name in names if name]
 
 
 class ManifestDecrypter:
-    """Decrypts the file lists of application versions in the background."""
+    """Decrypts the file lists of versions in the background."""
 
     def __init__(self, paths: Paths, background: BackgroundTasks, run_deadline: float) -> None:
         self.paths = paths
@@ -33,23 +33,23 @@ class ManifestDecrypter:
         self.run_deadline = run_deadline
         # Each encrypted file list has its own worker, so a late result can't pass for a newer list.
         self.workers: dict[str, BackgroundWorker[str]] = {}
-        self.undecryptable_application: Application | None = None
+        self.undecryptable_application: PublishedVersion | None = None
         # This maps the version that is not decrypted yet to the time of the first attempt.
         self.pending_since: StateFile[dict[str, float]] = StateFile(
             paths.runtime_dir / "decryption.json", {}, dict[str, float]
         )
 
-    def is_overdue(self, application: Application) -> bool:
-        """Return whether the attempts to decrypt this application's file list keep timing out."""
+    def is_overdue(self, application: PublishedVersion) -> bool:
+        """Return whether the attempts to decrypt this version's file list keep timing out."""
         now = read_raw_clock()
         return now - self.pending_since.value.get(application.version, now) > MAX_DECRYPTION_SECONDS
 
-    def has_failed(self, application: Application) -> bool:
-        """Return whether an attempt to decrypt this application's file list has failed."""
+    def has_failed(self, application: PublishedVersion) -> bool:
+        """Return whether an attempt to decrypt this version's file list has failed."""
         return application == self.undecryptable_application
 
-    def decrypt(self, application: Application, timeout_seconds: float) -> str | None:
-        """Return an application's file list, or None if decryption has failed or is unfinished.
+    def decrypt(self, application: PublishedVersion, timeout_seconds: float) -> str | None:
+        """Return a version's file list, or None if decryption has failed or is unfinished.
 
         If the decryption takes longer than the timeout, a later call picks up its result.
         """

@@ -1,4 +1,4 @@
-"""A node's progress with an application version, and how the rollout's steps change it."""
+"""A node's progress with a version, and how the rollout's steps change it."""
 
 from collections.abc import Mapping
 from typing import Annotated, NamedTuple
@@ -14,8 +14,8 @@ from agent.util.string_enum import StringEnum
 UNKNOWN_VERSION = "unknown"  # This stands for whatever was installed before releases had versions.
 
 
-class ApplicationStage(StringEnum):
-    """How far this node is with the application version of the current release."""
+class VersionStage(StringEnum):
+    """How far this node is with the version of the current release."""
 
     ANNOUNCED = "announced"  # This node still has another version, which has served.
     FIRST_VERSION = "first version"  # No version has served here yet.
@@ -24,8 +24,8 @@ class ApplicationStage(StringEnum):
     FAILED = "failed"
 
 
-class ApplicationState(NamedTuple):
-    """A node's progress with an application version, stored in application.json."""
+class VersionProgress(NamedTuple):
+    """A node's progress with a version, stored in application.json."""
 
     # The version that the release asks for, and the content of its `setup.sha256`.
     version: Annotated[str, "version"] = ""
@@ -55,17 +55,17 @@ class ApplicationState(NamedTuple):
     is_warmed_up: Annotated[bool, "is_warm"] = False
 
     @property
-    def stage(self) -> ApplicationStage:
-        """Return how far this node has got with the application version of the release."""
+    def stage(self) -> VersionStage:
+        """Return how far this node has got with the version of the release."""
         if self.failure_reason:
-            return ApplicationStage.FAILED
+            return VersionStage.FAILED
         if self.proven_version is None:
-            return ApplicationStage.FIRST_VERSION
+            return VersionStage.FIRST_VERSION
         if self.proven_version == self.version:
-            return ApplicationStage.PROVEN
+            return VersionStage.PROVEN
         if self.proven_version == UNPROVEN_VERSION:
-            return ApplicationStage.IN_PROGRESS
-        return ApplicationStage.ANNOUNCED  # The node still has an older version that works.
+            return VersionStage.IN_PROGRESS
+        return VersionStage.ANNOUNCED  # The node still has an older version that works.
 
     @property
     def current_step(self) -> RolloutStep:
@@ -103,19 +103,19 @@ class ApplicationState(NamedTuple):
         earlier_seconds = self.blocked_seconds.get(reason_key, 0.0)
         return now_seconds - self.step_started_at + earlier_seconds
 
-    def with_failure(self, reason: RolloutReason, unit: str | None) -> "ApplicationState":
+    def with_failure(self, reason: RolloutReason, unit: str | None) -> "VersionProgress":
         """Return a copy that marks the version as failed, and names the systemd unit at fault."""
         return self._replace(failure_reason=reason, failed_unit=unit)
 
-    def without_failure(self) -> "ApplicationState":
-        """Return a copy that forgets an earlier failure of the application version."""
+    def without_failure(self) -> "VersionProgress":
+        """Return a copy that forgets an earlier failure of the version."""
         return self._replace(failure_reason=None, failed_unit=None)
 
 
-def init_application_state(
-    version: str, checksums: str, installed_checksums: str, previous: ApplicationState
-) -> ApplicationState:
-    """Return the initial state for an application version that is new to this node.
+def init_version_progress(
+    version: str, checksums: str, installed_checksums: str, previous: VersionProgress
+) -> VersionProgress:
+    """Return the initial state for a version that is new to this node.
 
     `checksums` lists the files of the new version, and `installed_checksums` those on the node.
     The state's `proven_version` is the version that is known to work on this node, if any.
@@ -130,7 +130,7 @@ def init_application_state(
         # The node already has the new files, but has not served with them. A recreated VM, for
         # example, starts with the newest files.
         proven_version = None
-    return ApplicationState(
+    return VersionProgress(
         version=version,
         checksums=checksums,
         proven_version=proven_version,
@@ -139,19 +139,19 @@ def init_application_state(
     )
 
 
-def infer_working_version(state: ApplicationState) -> str | None:
-    """Return the application version that is known or assumed to work on this node, or None."""
+def infer_working_version(state: VersionProgress) -> str | None:
+    """Return the version that is known or assumed to work on this node, or None."""
     if state.proven_version:
         return state.proven_version
     if not state.version:
-        # The node was installed before releases had versions. Assume that its application works.
+        # The node was installed before releases had versions. Assume that it works.
         return UNKNOWN_VERSION
     return None
 
 
-def begin_installation_attempt(state: ApplicationState) -> ApplicationState:
+def begin_installation_attempt(state: VersionProgress) -> VersionProgress:
     """Return the state of a node that starts to install a version, with earlier results cleared."""
-    return ApplicationState(
+    return VersionProgress(
         version=state.version,
         checksums=state.checksums,
         proven_version=UNPROVEN_VERSION,
@@ -161,8 +161,8 @@ def begin_installation_attempt(state: ApplicationState) -> ApplicationState:
 
 
 def adopt_rollout_step(
-    state: ApplicationState, step: RolloutStep, term: int, now_seconds: float
-) -> ApplicationState:
+    state: VersionProgress, step: RolloutStep, term: int, now_seconds: float
+) -> VersionProgress:
     """Return the state with a new current rollout step, whose timer starts at `now_seconds`.
 
     Each reason for a delay has its own timeout. If only the step's reason has changed, the time
@@ -184,10 +184,10 @@ def is_same_rollout_task(step: RolloutStep, other: RolloutStep) -> bool:
     return step.attempt == other.attempt and step.state == other.state and step.node == other.node
 
 
-def begin_trial_if_requested(state: ApplicationState, node_name: str) -> ApplicationState:
+def begin_trial_if_requested(state: VersionProgress, node_name: str) -> VersionProgress:
     """Return the state with the installed version marked untested, if this node must test it.
 
-    The rollout asks one node to test each new application version. This function covers an active
+    The rollout asks one node to test each new version. This function covers an active
     node that already has the version, and so skips the installation.
     """
     step = state.current_step
@@ -198,10 +198,10 @@ def begin_trial_if_requested(state: ApplicationState, node_name: str) -> Applica
     return state._replace(started_attempt=step.attempt, proven_version=UNPROVEN_VERSION)
 
 
-def accept_rollout_verdict(state: ApplicationState) -> ApplicationState:
+def accept_rollout_verdict(state: VersionProgress) -> VersionProgress:
     """Return the state with the result of the cluster's test of the installed version applied.
 
-    Only one node tests an application version, but its success or failure applies to every node
+    Only one node tests a version, but its success or failure applies to every node
     that has installed it.
     """
     step = state.current_step

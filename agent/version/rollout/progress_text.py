@@ -1,6 +1,6 @@
-"""Describe a node's progress with a new application version, for its status page."""
+"""Describe a node's progress with a new version, for its status page."""
 
-from agent.config.release import Application
+from agent.config.release import PublishedVersion
 from agent.protocol.context import ClusterContext
 from agent.protocol.rollout import RolloutState, RolloutStep
 from agent.protocol.rollout_reason import (
@@ -13,18 +13,18 @@ from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.util.paths import Paths
 from agent.util.reason import Reason
-from agent.version.rollout.node_progress import ApplicationStage, ApplicationState
+from agent.version.rollout.node_progress import VersionProgress, VersionStage
 from agent.version.rollout.start_setup import (
-    find_application_error,
+    find_version_error,
     find_version_setup_problem,
     is_version_installed,
 )
 
 
 def describe_rollout_progress(
-    paths: Paths, state: ApplicationState, application: Application, result: CycleResult
+    paths: Paths, state: VersionProgress, application: PublishedVersion, result: CycleResult
 ) -> Reason:
-    """Return a status message about this node's part in the rollout of an application version."""
+    """Return a status message about this node's part in the rollout of a version."""
     version = application.version
     step = state.current_step
     if step.publication != application.publication:
@@ -42,7 +42,7 @@ def describe_rollout_progress(
         message = f"version {version} is held back, because {describe_rollout_reason(step.reason)}"
         return Reason("application_held_back", message, peer=step.reason.name, version=version)
     # Before the cluster's first rollout, a node may install a version without being told to.
-    is_unprompted = state.stage == ApplicationStage.IN_PROGRESS and not state.rollout_step.version
+    is_unprompted = state.stage == VersionStage.IN_PROGRESS and not state.rollout_step.version
     has_turn = is_unprompted or step.node == context.node_name
     if step.state == RolloutState.WAITING or not has_turn:
         message = describe_rollout_wait(version, step, context)
@@ -50,13 +50,13 @@ def describe_rollout_progress(
             message = f"the rollout of version {version} has skipped the node, which keeps trying"
         return Reason("application_waits", message, version=version)
     if is_version_installed(paths, state):
-        message = describe_application_trial(version, result)
+        message = describe_version_trial(version, result)
         return Reason("application_on_trial", message, version=version)
-    return describe_application_setup(version, find_version_setup_problem(paths, state))
+    return describe_version_setup(version, find_version_setup_problem(paths, state))
 
 
 def is_passed_over(
-    paths: Paths, state: ApplicationState, application: Application, context: ClusterContext
+    paths: Paths, state: VersionProgress, application: PublishedVersion, context: ClusterContext
 ) -> bool:
     """Return whether the rollout has gone on without this node, whose setup has failed or hangs.
 
@@ -67,15 +67,15 @@ def is_passed_over(
     is_current = step.version == application.version and step.publication == application.publication
     if not is_current or step.state != RolloutState.PROVEN or step.node == name:
         return False
-    if state.stage == ApplicationStage.PROVEN or name in context.drained:
+    if state.stage == VersionStage.PROVEN or name in context.drained:
         return False
     if isinstance(step.reason, SkippedNodes) and name in step.reason.names:
         return True
     # The failure of an earlier attempt does not count, because the node will get another turn.
-    return state.has_started_latest_attempt and find_application_error(paths, state) is not None
+    return state.has_started_latest_attempt and find_version_error(paths, state) is not None
 
 
-def find_awaited_canary(state: ApplicationState, application: Application) -> str | None:
+def find_awaited_canary(state: VersionProgress, application: PublishedVersion) -> str | None:
     """Return the node that has installed the published version, and is to take over next."""
     step = state.rollout_step
     is_current = step.version == application.version and step.publication == application.publication
@@ -100,7 +100,7 @@ def describe_rollout_wait(version: str, step: RolloutStep, context: ClusterConte
     return f"the node will install version {version} after {step.node} ({delay})"
 
 
-def describe_application_trial(version: str, result: CycleResult) -> str:
+def describe_version_trial(version: str, result: CycleResult) -> str:
     """Return a status message for a node that has installed a new version and is to test it."""
     if result.state.role == RolePhase.STARTING:
         return (
@@ -112,8 +112,8 @@ def describe_application_trial(version: str, result: CycleResult) -> str:
     return f"version {version} is installed, and will be tested when the node becomes active"
 
 
-def describe_application_setup(version: str, setup_problem: Reason | None) -> Reason:
-    """Return a status message for a node that is installing an application version."""
+def describe_version_setup(version: str, setup_problem: Reason | None) -> Reason:
+    """Return a status message for a node that is installing a version."""
     if setup_problem and setup_problem.code == "setup_failed":
         message = f"the installation of version {version} will be retried: {setup_problem}"
     else:

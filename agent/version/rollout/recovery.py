@@ -1,4 +1,4 @@
-"""Let a new cluster recover if the setup of its first application version fails on every node.
+"""Let a new cluster recover if the setup of its first version fails on every node.
 
 Only an active node rolls out a version, and a node cannot become active until its setup has
 succeeded. So the nodes of such a cluster install a corrected version by themselves. That version is
@@ -9,13 +9,13 @@ from agent.config.release import Release
 from agent.rules.effects import CycleResult
 from agent.rules.version_rollout import find_newest_rollout_step
 from agent.util.paths import Paths
-from agent.version.rollout.node_progress import UNKNOWN_VERSION, ApplicationState
+from agent.version.rollout.node_progress import UNKNOWN_VERSION, VersionProgress
 from agent.version.rollout.setup_result import find_setup_problem
 from agent.version.rollout.start_setup import has_setup_started_recently, is_version_selected
 
 
 def should_replace_failed_first_version(
-    paths: Paths, state: ApplicationState, release: Release, result: CycleResult
+    paths: Paths, state: VersionProgress, release: Release, result: CycleResult
 ) -> bool:
     """Return whether this node should install the published version without a rollout step.
 
@@ -34,7 +34,7 @@ def should_replace_failed_first_version(
     return has_first_setup_failed(paths, state)
 
 
-def has_cluster_had_active_node(state: ApplicationState, result: CycleResult) -> bool:
+def has_cluster_had_active_node(state: VersionProgress, result: CycleResult) -> bool:
     """Return whether a peer is active, or a known rollout step shows that a node has been."""
     markers = result.view.markers
     if any(marker.is_active for marker in markers.values()):
@@ -42,7 +42,7 @@ def has_cluster_had_active_node(state: ApplicationState, result: CycleResult) ->
     return bool(find_newest_rollout_step(state.rollout_step, markers).version)
 
 
-def has_first_setup_failed(paths: Paths, state: ApplicationState) -> bool:
+def has_first_setup_failed(paths: Paths, state: VersionProgress) -> bool:
     """Return whether this node has never served, and its setup of an older version fails or hangs.
 
     The result is False while an attempt that may still succeed is running.

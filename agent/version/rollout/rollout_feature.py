@@ -1,4 +1,4 @@
-"""Rolls out new versions of the operator's application (the `setup` setting) node by node.
+"""Rolls out new versions of the operator's service (the `setup` setting) node by node.
 
 The active node coordinates: it issues rollout steps that say which node installs a version and
 which one, the canary, serves with it first (agent/rules/version_rollout.py). Each node follows
@@ -12,10 +12,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from agent.config.installed_secrets import read_setup_checksums
-from agent.config.release import Application, Release
+from agent.config.release import PublishedVersion, Release
 from agent.config.timing import HEALTH_ROUND_GAP_SECONDS
 from agent.protocol.context import ClusterContext
-from agent.protocol.local_status import ApplicationStatus
+from agent.protocol.local_status import VersionStatus
 from agent.protocol.rollout import NO_VERSION_INSTALLED, RolloutState, RolloutStep
 from agent.protocol.state import STARTING_OR_SERVING
 from agent.rules.effects import CycleResult
@@ -39,16 +39,16 @@ from agent.util.containment import contain
 from agent.util.reason import Reason
 from agent.util.state_file import StateFile
 from agent.util.systemd_queue import SYSTEMD_QUEUE
-from agent.version.rollout.election import adjust_rank_for_application, avoid_outdated_node
+from agent.version.rollout.election import adjust_rank_for_version, avoid_outdated_node
 from agent.version.rollout.file_list import ManifestDecrypter
 from agent.version.rollout.node_progress import (
-    ApplicationStage,
-    ApplicationState,
+    VersionProgress,
+    VersionStage,
     accept_rollout_verdict,
     adopt_rollout_step,
     begin_installation_attempt,
     begin_trial_if_requested,
-    init_application_state,
+    init_version_progress,
 )
 from agent.version.rollout.progress_text import (
     describe_rollout_progress,
@@ -59,8 +59,8 @@ from agent.version.rollout.recovery import should_replace_failed_first_version
 from agent.version.rollout.start_setup import (
     clear_setup_failure,
     describe_forgotten_unit,
-    find_application_error,
     find_failed_setup,
+    find_version_error,
     has_setup_started_recently,
     is_setup_retrying,
     is_version_installed,
@@ -69,12 +69,12 @@ from agent.version.rollout.start_setup import (
     record_manual_installation,
     record_proven_version,
     reset_failed_units,
-    start_application_setup,
+    start_version_setup,
 )
 from agent.version.rollout.version_trial import (
-    evaluate_application_trial,
-    reset_application_trial,
-    should_monitor_application,
+    evaluate_version_trial,
+    reset_version_trial,
+    should_monitor_version,
 )
 
 ROLLOUT_TASK = "application_rollout"
@@ -92,7 +92,7 @@ def find_escape_error(watch: StartWatch | None) -> str | None:
     return str(describe_escape(watch.escaped[0])) if watch and watch.escaped else None
 
 
-def may_coordinate_rollout(state: ApplicationState, result: CycleResult) -> bool:
+def may_coordinate_rollout(state: VersionProgress, result: CycleResult) -> bool:
     """Return whether this node is active and knows the latest rollout step and release."""
     term = get_active_term(result)
     if not term:
@@ -104,10 +104,10 @@ def may_coordinate_rollout(state: ApplicationState, result: CycleResult) -> bool
 
 
 def choose_current_rollout_step(
-    state: ApplicationState,
+    state: VersionProgress,
     result: CycleResult,
     release: Release,
-    application: Application,
+    application: PublishedVersion,
     first_start_error: str | None,
 ) -> RolloutStep:
     """Return the rollout step to follow: a newer one from a peer, or the active node's decision."""
@@ -122,19 +122,19 @@ def choose_current_rollout_step(
     return decide_rollout_step(rollout)
 
 
-class ApplicationUpdateFeature(FitnessCheck):
-    """Follows the steps of an application rollout, and issues them while this node is active."""
+class RolloutFeature(FitnessCheck):
+    """Follows the steps of a rollout, and issues them while this node is active."""
 
     def start_run(self) -> None:
         """Load this node's rollout progress from application.json."""
-        self.saved = StateFile(self.paths.application_state, ApplicationState())
+        self.saved = StateFile(self.paths.application_state, VersionProgress())
         self.decrypter = ManifestDecrypter(self.paths, self.background, self.run_deadline)
         self.unit_scanner: BackgroundWorker[tuple[str, ...]] = self.create_worker()
         self.has_scanned_units = False
         self.last_result: CycleResult | None = None
 
     @property
-    def state(self) -> ApplicationState:
+    def state(self) -> VersionProgress:
         """Return this node's rollout progress."""
         return self.saved.value
 
@@ -144,13 +144,13 @@ class ApplicationUpdateFeature(FitnessCheck):
         return self.node.context.node_name
 
     @property
-    def published_application(self) -> Application | None:
-        """Return the application that the current release asks for, or None if it has none."""
+    def published_entry(self) -> PublishedVersion | None:
+        """Return the version that the current release asks for, or None if it has none."""
         release = self.node.release
         return release.application if release else None
 
-    def track_version(self, application: Application, timeout_seconds: float) -> None:
-        """Switch the saved state to a newly published application version. Raises `OSError`.
+    def track_version(self, application: PublishedVersion, timeout_seconds: float) -> None:
+        """Switch the saved state to a newly published version. Raises `OSError`.
 
         The version's file list has to be decrypted first. If that takes longer than the timeout,
         the state stays unchanged until a later call.
@@ -164,7 +164,7 @@ class ApplicationUpdateFeature(FitnessCheck):
         if checksums is None:
             return
         installed_checksums = read_setup_checksums(self.paths, version)
-        state = init_application_state(version, checksums, installed_checksums, self.state)
+        state = init_version_progress(version, checksums, installed_checksums, self.state)
         if application.is_preinstalled and state.proven_version != version:
             # The operator installed this version by hand, so it needs neither setup nor a trial.
             record_manual_installation(self.paths, checksums)
@@ -172,17 +172,17 @@ class ApplicationUpdateFeature(FitnessCheck):
         self.saved.commit(state)
 
     def before_cycle(self, context: ClusterContext) -> ClusterContext:
-        """Return the context with this node's progress in installing the published application.
+        """Return the context with this node's progress in installing the published version.
 
         Elections then favor the node if it is to test the new version, and avoid it if its version
         is failed, outdated or untested.
         """
-        application = self.published_application
+        application = self.published_entry
         if application is None:
             return context
         with contain(ROLLOUT_TASK):
             self.track_version(application, timeout_seconds=0)
-        status = self.update_application_status(context.application, application.version)
+        status = self.update_version_status(context.application, application.version)
         context = context._replace(application=status)
         context = avoid_outdated_node(context, self.state, application)
         if self.state.version != application.version:
@@ -190,11 +190,9 @@ class ApplicationUpdateFeature(FitnessCheck):
         with contain(ROLLOUT_TASK):
             if self.is_first_start_in_doubt(application):
                 context = context._replace(failback_disabled=True)  # It would prevent the verdict.
-        return adjust_rank_for_application(context, self.state, is_active=bool(self.node.role))
+        return adjust_rank_for_version(context, self.state, is_active=bool(self.node.role))
 
-    def update_application_status(
-        self, status: ApplicationStatus, published_version: str
-    ) -> ApplicationStatus:
+    def update_version_status(self, status: VersionStatus, published_version: str) -> VersionStatus:
         """Return `status` with the rollout progress that this node reports in its heartbeats."""
         state = self.state
         status = status._replace(
@@ -208,10 +206,10 @@ class ApplicationUpdateFeature(FitnessCheck):
             return status
         if is_version_installed(self.paths, state):
             status = status._replace(installed_version=state.version)
-        return status._replace(application_error=find_application_error(self.paths, state))
+        return status._replace(application_error=find_version_error(self.paths, state))
 
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
-        """Advance the application rollout, and return the application's entries for status.json.
+        """Advance the rollout, and return the version's entries for status.json.
 
         `application` is the version that has served successfully on this node. If the release names
         another version, `application_due` describes the progress towards it.
@@ -232,7 +230,9 @@ class ApplicationUpdateFeature(FitnessCheck):
                 self.install_if_due(result)
         return entries
 
-    def build_status_entries(self, application: Application, result: CycleResult) -> dict[str, Any]:
+    def build_status_entries(
+        self, application: PublishedVersion, result: CycleResult
+    ) -> dict[str, Any]:
         """Return the entries of status.json that say how this node stands with a version."""
         state = self.state
         entries: dict[str, Any] = {"application": state.proven_version or "", "application_due": ""}
@@ -252,7 +252,7 @@ class ApplicationUpdateFeature(FitnessCheck):
         return entries
 
     def advance_rollout(
-        self, result: CycleResult, release: Release, application: Application
+        self, result: CycleResult, release: Release, application: PublishedVersion
     ) -> None:
         """Update and save this node's rollout progress after an election cycle. Raises `OSError`.
 
@@ -262,13 +262,13 @@ class ApplicationUpdateFeature(FitnessCheck):
         term = get_active_term(result)
         has_term_changed = term != state.term
         if has_term_changed:
-            state = reset_application_trial(state)  # The service restarts with each term.
-        if should_monitor_application(state, self.node_name):
-            state = evaluate_application_trial(state, result, self.health_warmup_seconds)
+            state = reset_version_trial(state)  # The service restarts with each term.
+        if should_monitor_version(state, self.node_name):
+            state = evaluate_version_trial(state, result, self.health_warmup_seconds)
             state = self.reject_forgotten_units(state)
             state = self.reject_escaped_start(state, term)
         elif state.current_step.state == RolloutState.PROVEN:
-            state = reset_application_trial(state)  # A crash during a pause must not count later.
+            state = reset_version_trial(state)  # A crash during a pause must not count later.
 
         first_start_error = find_escape_error(self.read_first_start(application, term))
         step = choose_current_rollout_step(state, result, release, application, first_start_error)
@@ -289,13 +289,13 @@ class ApplicationUpdateFeature(FitnessCheck):
         round_seconds = self.settings.health_seconds + HEALTH_ROUND_GAP_SECONDS
         return self.settings.healthy_after * round_seconds
 
-    def reject_forgotten_units(self, state: ApplicationState) -> ApplicationState:
+    def reject_forgotten_units(self, state: VersionProgress) -> VersionProgress:
         """Return the state marked as failed if the new version has a unit that nothing starts.
 
         The systemd units are scanned once per run of the agent, in the background. If the scan is
         slow, a later call picks up its result.
         """
-        is_serving_on_trial = state.stage == ApplicationStage.IN_PROGRESS and state.serving_since
+        is_serving_on_trial = state.stage == VersionStage.IN_PROGRESS and state.serving_since
         if not is_serving_on_trial:
             return state
         if not self.has_scanned_units:
@@ -307,19 +307,19 @@ class ApplicationUpdateFeature(FitnessCheck):
             return state.with_failure(describe_forgotten_unit(units[0]), units[0])
         return state
 
-    def reject_escaped_start(self, state: ApplicationState, term: int) -> ApplicationState:
+    def reject_escaped_start(self, state: VersionProgress, term: int) -> VersionProgress:
         """Return the state marked as failed if something has escaped from the start of a trial."""
-        if state.stage != ApplicationStage.IN_PROGRESS:
+        if state.stage != VersionStage.IN_PROGRESS:
             return state
         error = find_escape_error(read_start_watch(self.paths, term))
         return state.with_failure(error, None) if error else state
 
-    def is_first_start_in_doubt(self, application: Application) -> bool:
+    def is_first_start_in_doubt(self, application: PublishedVersion) -> bool:
         """Return whether something may have escaped from a new cluster's first start here."""
         watch = self.read_first_start(application, self.state.term)
         return bool(watch and watch.is_in_doubt)
 
-    def read_first_start(self, application: Application, term: int) -> StartWatch | None:
+    def read_first_start(self, application: PublishedVersion, term: int) -> StartWatch | None:
         """Return the watch of this term if it began with a new cluster's first start, or None."""
         is_accepted = self.state.proven_version == application.version
         if not term or not is_accepted or application.is_preinstalled:
@@ -327,8 +327,10 @@ class ApplicationUpdateFeature(FitnessCheck):
         watch = read_start_watch(self.paths, term)
         return watch if watch and watch.is_first_of_cluster else None
 
-    def describe_progress(self, application: Application, result: CycleResult) -> Reason | None:
-        """Return a status message about a pending application update, or None if there is none."""
+    def describe_progress(
+        self, application: PublishedVersion, result: CycleResult
+    ) -> Reason | None:
+        """Return a status message about a pending installation, or None if there is none."""
         version = application.version
         if self.state.proven_version == version:
             return None
@@ -344,13 +346,13 @@ class ApplicationUpdateFeature(FitnessCheck):
         return describe_rollout_progress(self.paths, self.state, application, result)
 
     def finish_run(self) -> bool:
-        """Record the published application version, and resume an installation if need be.
+        """Record the published version, and resume an installation if need be.
 
         The main loop calls this at the end of each pass. Returning False would keep a newly updated
-        agent from passing its trial period. Application errors must not do that, so return True.
+        agent from passing its trial period. Version errors must not do that, so return True.
         """
         result = self.last_result
-        application = self.published_application
+        application = self.published_entry
         if result is None or application is None:
             return True
         with contextlib.suppress(OSError):  # The next call tries again.
@@ -359,8 +361,8 @@ class ApplicationUpdateFeature(FitnessCheck):
                 self.install_if_due(result)
         return True
 
-    def should_begin_installation(self, application: Application, result: CycleResult) -> bool:
-        """Return whether this node may now begin to install the published application version.
+    def should_begin_installation(self, application: PublishedVersion, result: CycleResult) -> bool:
+        """Return whether this node may now begin to install the published version.
 
         An installation that has begun is only looked after once per pass, in `finish_run`.
         """
@@ -376,7 +378,7 @@ class ApplicationUpdateFeature(FitnessCheck):
         return not has_setup_started_recently(self.paths)
 
     def install_if_due(self, result: CycleResult) -> None:
-        """Begin or resume installing the new application version, if it is due. Raises `OSError`.
+        """Begin or resume installing the new version, if it is due. Raises `OSError`.
 
         The attempt is saved before setup.py starts, so that the node resumes it after a crash.
         """
@@ -394,13 +396,13 @@ class ApplicationUpdateFeature(FitnessCheck):
                 reset_failed_units(self.paths)
             if needs_setup:
                 with contextlib.suppress(OSError):  # The next pass tries again.
-                    start_application_setup(self.paths, state)
+                    start_version_setup(self.paths, state)
 
         if is_new_attempt or needs_setup:
             SYSTEMD_QUEUE.submit(SETUP_TASK, send_commands, blocks_promotion=True)
 
     def may_begin_attempt(self, result: CycleResult) -> bool:
-        """Return whether this node has a new order to install the application, and may obey it."""
+        """Return whether this node has a new order to install the version, and may obey it."""
         state = self.state
         if not state.is_turn_to_install(self.node_name) or state.has_started_latest_attempt:
             return False
@@ -412,16 +414,16 @@ class ApplicationUpdateFeature(FitnessCheck):
         return is_step_committed(state.rollout_step, context, result.view.markers)
 
     def may_replace_first_version(self, result: CycleResult) -> bool:
-        """Return whether this node may install the application unasked, as its first one failed."""
+        """Return whether this node may install the version unasked, as its first one failed."""
         release = self.node.release
         if release is None:
             return False
         return should_replace_failed_first_version(self.paths, self.state, release, result)
 
     def should_start_setup(self) -> bool:
-        """Return whether this node has begun an application update that still needs setup.py."""
+        """Return whether this node has begun an installation that still needs setup.py."""
         state = self.state
-        if state.stage != ApplicationStage.IN_PROGRESS:
+        if state.stage != VersionStage.IN_PROGRESS:
             return False
         # Nodes take turns once the active node has begun to coordinate this version's rollout.
         is_coordinated = state.current_step.state != RolloutState.NOT_STARTED

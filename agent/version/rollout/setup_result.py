@@ -1,4 +1,4 @@
-"""Read how the last run of the application's setup script has ended."""
+"""Read how the last run of the version's setup script has ended."""
 
 import re
 
@@ -14,9 +14,9 @@ MAX_PROBLEM_CHARS = 300
 
 
 def find_setup_problem(paths: Paths) -> Reason | None:
-    """Return why setup.py has not finished installing the application, or None if all is well.
+    """Return why setup.py has not finished installing the version, or None if all is well.
 
-    If the setup failed, the reason's field `file` names the application file that caused it.
+    If the setup failed, the reason's field `file` names the version file that caused it.
     """
     if not is_setup_unfinished(paths):
         return None

@@ -1,4 +1,4 @@
-"""Start the installation of an application version on this node, and inspect its result.
+"""Start the installation of a version on this node, and inspect its result.
 
 setup.service runs `setup.py`, which exchanges these files with the agent:
 
@@ -23,8 +23,8 @@ from agent.util.paths import Paths
 from agent.util.reason import Reason
 from agent.util.systemctl import run_systemd_command, start_unless_running, try_systemctl
 from agent.version.rollout.failed_setup import FailedSetup
-from agent.version.rollout.file_list import list_application_files
-from agent.version.rollout.node_progress import ApplicationStage, ApplicationState
+from agent.version.rollout.file_list import list_version_files
+from agent.version.rollout.node_progress import VersionProgress, VersionStage
 from agent.version.rollout.setup_result import find_setup_problem
 
 SETUP_GRACE_SECONDS = 600.0
@@ -32,23 +32,23 @@ SETUP_GRACE_SECONDS = 600.0
 VERSION_HASH_DIGITS = 8  # A version's name ends with this many hex digits that identify its files.
 
 
-def is_version_selected(paths: Paths, state: ApplicationState) -> bool:
-    """Return whether setup.py has been given the file list of the wanted application version."""
+def is_version_selected(paths: Paths, state: VersionProgress) -> bool:
+    """Return whether setup.py has been given the file list of the wanted version."""
     checksums = read_setup_checksums(paths, state.version)
     return bool(checksums) and checksums == state.checksums
 
 
-def is_version_installed(paths: Paths, state: ApplicationState) -> bool:
-    """Return whether setup.py has successfully installed the wanted application version."""
+def is_version_installed(paths: Paths, state: VersionProgress) -> bool:
+    """Return whether setup.py has successfully installed the wanted version."""
     return is_version_selected(paths, state) and not find_setup_problem(paths)
 
 
-def is_setup_retrying(paths: Paths, state: ApplicationState) -> bool:
+def is_setup_retrying(paths: Paths, state: VersionProgress) -> bool:
     """Return whether setup.py has failed with the wanted version, and retries it."""
     return is_version_selected(paths, state) and (paths.config_dir / "setup.failed").exists()
 
 
-def find_version_setup_problem(paths: Paths, state: ApplicationState) -> Reason | None:
+def find_version_setup_problem(paths: Paths, state: VersionProgress) -> Reason | None:
     """Return why setup.py has not finished installing the wanted version, or None.
 
     The result is also None if the script has not been given that version yet.
@@ -56,7 +56,7 @@ def find_version_setup_problem(paths: Paths, state: ApplicationState) -> Reason 
     return find_setup_problem(paths) if is_version_selected(paths, state) else None
 
 
-def find_failed_setup(paths: Paths, state: ApplicationState) -> FailedSetup | None:
+def find_failed_setup(paths: Paths, state: VersionProgress) -> FailedSetup | None:
     """Return the installation with which setup.py has last failed, or None if it has not failed."""
     problem = find_setup_problem(paths)
     if problem is None or problem.code != "setup_failed":
@@ -76,15 +76,15 @@ def read_refused_places(paths: Paths) -> UnlistedData | None:
     return data
 
 
-def find_application_error(paths: Paths, state: ApplicationState) -> RolloutReason | None:
-    """Return why the wanted application version has failed or cannot be installed, or None."""
+def find_version_error(paths: Paths, state: VersionProgress) -> RolloutReason | None:
+    """Return why the wanted version has failed or cannot be installed, or None."""
     if state.failure_reason:
         return state.failure_reason
     if problem := find_version_setup_problem(paths, state):
         # An installation that is merely unfinished is no error.
         return problem.message if problem.code == "setup_failed" else None
-    if state.stage == ApplicationStage.IN_PROGRESS:
-        for file_name in list_application_files(state.checksums):
+    if state.stage == VersionStage.IN_PROGRESS:
+        for file_name in list_version_files(state.checksums):
             if is_unit_missing_enablement(paths, file_name):
                 return describe_forgotten_unit(file_name)
     return None
@@ -120,12 +120,12 @@ def is_part_of_active_target(paths: Paths, unit: str) -> bool:
 
 
 def record_manual_installation(paths: Paths, checksums: str) -> None:
-    """Mark the listed application files as installed, so that setup.py does not run for them."""
+    """Mark the listed version files as installed, so that setup.py does not run for them."""
     (paths.config_dir / "setup.done").touch()
     write_atomic(paths.setup_checksums, checksums, sync=True)
 
 
-def record_proven_version(paths: Paths, state: ApplicationState) -> None:
+def record_proven_version(paths: Paths, state: VersionProgress) -> None:
     """Tell setup.py the files of the last proven version. An empty list says that none is known."""
     recorded = read_optional_text(paths.proven_checksums)
     is_proven = state.rollout_step.last_proven_version == state.version
@@ -145,8 +145,8 @@ def reset_failed_units(paths: Paths) -> None:
         try_systemctl("reset-failed", *units)
 
 
-def start_application_setup(paths: Paths, state: ApplicationState) -> None:
-    """Start setup.service to install the wanted application version. Raises `OSError`.
+def start_version_setup(paths: Paths, state: VersionProgress) -> None:
+    """Start setup.service to install the wanted version. Raises `OSError`.
 
     Nothing happens while the service is busy with another version. The caller tries again later.
     """
@@ -155,7 +155,7 @@ def start_application_setup(paths: Paths, state: ApplicationState) -> None:
             return
         run_systemd_command("systemctl", "stop", "setup.service")
         schedule_removal_of_old_files(paths)
-        select_application_version(paths, state)
+        select_version(paths, state)
     start_unless_running(paths, "setup.service")
 
 
@@ -169,14 +169,14 @@ def has_setup_started_recently(paths: Paths) -> bool:
 
 
 def schedule_removal_of_old_files(paths: Paths) -> None:
-    """Add the current application's files to the list of old files that setup.py removes."""
+    """Add the current version's files to the list of old files that setup.py removes."""
     removal_list = paths.config_dir / "setup.before"
     older_files = read_optional_text(removal_list) or ""
     current_files = read_optional_text(paths.setup_checksums) or ""
     write_atomic(removal_list, older_files + current_files, sync=True)
 
 
-def select_application_version(paths: Paths, state: ApplicationState) -> None:
+def select_version(paths: Paths, state: VersionProgress) -> None:
     """Give setup.py the file list of the wanted version, and delete the script's last result."""
     # Delete an installed version's list before the result files. Otherwise a reboot between the
     # deletions would install that version again. The list of an unfinished setup stays until it is

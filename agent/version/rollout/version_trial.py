@@ -1,20 +1,20 @@
-"""Judge a new application version by how its service behaves while it serves clients."""
+"""Judge a new version by how its service behaves while it serves clients."""
 
-from agent.protocol.rollout import APPLICATION_FAULT_CODES, APPLICATION_TRIAL_SECONDS, RolloutState
+from agent.protocol.rollout import VERSION_FAULT_CODES, VERSION_TRIAL_SECONDS, RolloutState
 from agent.protocol.state import STARTING_OR_SERVING, ElectionState, RolePhase
 from agent.rules.effects import CycleResult
 from agent.service.failures import WORKER_ADVICE
 from agent.service.service_status import ServiceState, ServiceStatus, format_units
 from agent.util.reason import Reason
-from agent.version.rollout.node_progress import ApplicationStage, ApplicationState
+from agent.version.rollout.node_progress import VersionProgress, VersionStage
 from agent.version.rollout.start_setup import VERSION_HASH_DIGITS
 
 MAX_ERRORS_IN_A_ROW = 5
 
 
-def should_monitor_application(state: ApplicationState, node_name: str) -> bool:
-    """Return whether this node has to watch the new application version for failures."""
-    if state.stage == ApplicationStage.FAILED or not state.has_started_latest_attempt:
+def should_monitor_version(state: VersionProgress, node_name: str) -> bool:
+    """Return whether this node has to watch the new version for failures."""
+    if state.stage == VersionStage.FAILED or not state.has_started_latest_attempt:
         return False
     if state.is_turn_to_test(node_name):
         return True
@@ -23,24 +23,24 @@ def should_monitor_application(state: ApplicationState, node_name: str) -> bool:
     # A version that has passed its trial is watched until the other nodes have installed it.
     step = state.current_step
     is_any_node_installing = step.state == RolloutState.PROVEN and step.node is not None
-    return is_any_node_installing and state.stage == ApplicationStage.PROVEN
+    return is_any_node_installing and state.stage == VersionStage.PROVEN
 
 
-def reset_application_trial(state: ApplicationState) -> ApplicationState:
+def reset_version_trial(state: VersionProgress) -> VersionProgress:
     """Return the state without the measurements of the version's trial, which then starts over."""
     return state._replace(serving_since=0.0, baseline_restarts=None, is_warmed_up=False)
 
 
-def evaluate_application_trial(
-    state: ApplicationState, result: CycleResult, warmup_seconds: float
-) -> ApplicationState:
-    """Return the state of a new application version, updated with how it served in one cycle.
+def evaluate_version_trial(
+    state: VersionProgress, result: CycleResult, warmup_seconds: float
+) -> VersionProgress:
+    """Return the state of a new version, updated with how it served in one cycle.
 
     The version fails if its service fails, stops or crashes. It passes once it has served clients
     for long enough without interruption.
     """
     if result.state.role not in STARTING_OR_SERVING:
-        if fault := find_demotion_caused_by_application(result.state):
+        if fault := find_demotion_caused_by_version(result.state):
             return state.with_failure(fault.message, fault.fields.get("unit"))
         return state
 
@@ -55,22 +55,22 @@ def evaluate_application_trial(
     return check_trial_timer(state, observation.now_seconds, warmup_seconds)
 
 
-def find_demotion_caused_by_application(election: ElectionState) -> Reason | None:
-    """Return the application fault that cost this node the active role in this cycle, or None.
+def find_demotion_caused_by_version(election: ElectionState) -> Reason | None:
+    """Return the version fault that cost this node the active role in this cycle, or None.
 
-    Other reasons for a demotion, such as an expired lease, are not the application's fault.
+    Other reasons for a demotion, such as an expired lease, are not the version's fault.
     """
     backoff = election.backoff
     fault = backoff.last_fault
-    if fault is None or fault.code not in APPLICATION_FAULT_CODES:
+    if fault is None or fault.code not in VERSION_FAULT_CODES:
         return None
     happened_in_this_cycle = backoff.last_failed_at >= election.cycle_started_at
     return fault if happened_in_this_cycle else None
 
 
-def detect_unit_failure(state: ApplicationState, service: ServiceStatus) -> ApplicationState | None:
+def detect_unit_failure(state: VersionProgress, service: ServiceStatus) -> VersionProgress | None:
     """Return `state` marked as failed if a systemd unit is down or has crashed, or else None."""
-    if down_units := find_down_application_units(state, service):
+    if down_units := find_down_units(state, service):
         message = f"{format_units(down_units)} failed or exited"
         if service.may_have_worker:
             message += f"; {WORKER_ADVICE}"
@@ -92,10 +92,10 @@ def format_known_crash(version: str, unit: str) -> str:
     return f"{version[-VERSION_HASH_DIGITS:]}:{unit}"
 
 
-def detect_crashing_unit(state: ApplicationState, result: CycleResult) -> ApplicationState | None:
+def detect_crashing_unit(state: VersionProgress, result: CycleResult) -> VersionProgress | None:
     """Return `state` marked as failed if an optional unit crashes only since this version."""
     serving_version = state.rollout_step.last_proven_version
-    if state.stage != ApplicationStage.IN_PROGRESS or serving_version in ("", state.version):
+    if state.stage != VersionStage.IN_PROGRESS or serving_version in ("", state.version):
         return None
     local = result.context.application
     known = set(local.known_crashes)
@@ -106,19 +106,19 @@ def detect_crashing_unit(state: ApplicationState, result: CycleResult) -> Applic
     return None
 
 
-def find_down_application_units(state: ApplicationState, service: ServiceStatus) -> tuple[str, ...]:
+def find_down_units(state: VersionProgress, service: ServiceStatus) -> tuple[str, ...]:
     """Return the systemd units that should be running with the new version, but are not."""
     if service.state not in (ServiceState.RUNNING, ServiceState.FAILED):
         return ()  # The service is starting, stopping or unknown, so a down unit proves nothing.
     if service.failed_units:
         return service.failed_units
-    if state.stage == ApplicationStage.PROVEN:
+    if state.stage == VersionStage.PROVEN:
         return ()  # After the trial, the operator may stop units without failing the version.
     # A package update that stops a unit only restarts the trial's timer.
     return () if service.updating_units else service.stopped_units
 
 
-def has_crashed_while_serving(state: ApplicationState, service: ServiceStatus) -> bool:
+def has_crashed_while_serving(state: VersionProgress, service: ServiceStatus) -> bool:
     """Return whether systemd has restarted a unit since the new version first served clients.
 
     Earlier restarts are normal. A unit may exit until its database is up, for example.
@@ -136,8 +136,8 @@ def is_serving_and_healthy(result: CycleResult) -> bool:
 
 
 def start_trial_timer(
-    state: ApplicationState, service: ServiceStatus, now_seconds: float
-) -> ApplicationState:
+    state: VersionProgress, service: ServiceStatus, now_seconds: float
+) -> VersionProgress:
     """Return the state with the time at which the new version began to serve clients.
 
     The first call also records the units' restart count. Any later restart counts as a crash.
@@ -148,8 +148,8 @@ def start_trial_timer(
 
 
 def check_trial_timer(
-    state: ApplicationState, now_seconds: float, warmup_seconds: float
-) -> ApplicationState:
+    state: VersionProgress, now_seconds: float, warmup_seconds: float
+) -> VersionProgress:
     """Return the state with the new version marked as proven if it has served for long enough.
 
     Health checks are ignored for the first `warmup_seconds`, so the trial cannot end before that.
@@ -157,6 +157,6 @@ def check_trial_timer(
     served_seconds = now_seconds - state.serving_since
     if served_seconds >= warmup_seconds:
         state = state._replace(is_warmed_up=True)
-    if state.is_warmed_up and served_seconds >= APPLICATION_TRIAL_SECONDS:
+    if state.is_warmed_up and served_seconds >= VERSION_TRIAL_SECONDS:
         state = state._replace(proven_version=state.version)
     return state

@@ -56,7 +56,7 @@ def generate_site_and_user_data(lab: Lab) -> None:
         run_deploy_command(
             checkout, "publish", f"--to={LAB_SITE_DIR}", f"--cluster={LAB_STATE_DIR}", nodes_option
         )
-        # That release has no application, so files that the user data omits need a plain copy.
+        # That release has no version, so files that the user data omits need a plain copy.
         for name, content in lab.setup.items():
             plain_copy = f"{PUBLIC_SETUP_PREFIX}{compute_sha256(content)}/{name}"
             write_atomically(LAB_SITE_DIR / plain_copy, content)

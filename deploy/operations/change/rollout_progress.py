@@ -1,4 +1,4 @@
-"""Follow the rollout of a new application version, and print its progress for `publish`."""
+"""Follow the rollout of a new version, and print its progress for `publish`."""
 
 import time
 from collections.abc import Callable
@@ -76,7 +76,7 @@ class ProgressLog:
 
 
 class RolloutMonitor:
-    """Tracks the rollout of an application version through the status that the nodes report.
+    """Tracks the rollout of a version through the status that the nodes report.
 
     A subclass adds what `publish` and `azure up` must see before they succeed.
     """

@@ -69,8 +69,8 @@ def build_probe_urls(cluster: ClusterEndpoints) -> dict[str, str]:
 class AvailabilitySampler:
     """A context manager that keeps probing the load balancer and all nodes in the background.
 
-    Requests overlap, so that an unresponsive target does not lower the sampling rate. An
-    application's TCP port is spared: once it has accepted a connection, clients count as served
+    Requests overlap, so that an unresponsive target does not lower the sampling rate. A
+    service's TCP port is spared: once it has accepted a connection, clients count as served
     for as long as the same node passes its probe.
     """
 
@@ -90,7 +90,7 @@ class AvailabilitySampler:
         self._offset_seconds = time.time() - time.monotonic()
         self._samples: dict[str, list[Sample]] = {target: [] for target in self._urls}
         self._stop_event = threading.Event()
-        # A node's probe may be followed by a connection to the application's port.
+        # A node's probe may be followed by a connection to the service's port.
         workers_per_target = round(2 + 2 * REQUEST_TIMEOUT_SECONDS / SAMPLE_INTERVAL_SECONDS)
         self._pool = ThreadPoolExecutor(max_workers=len(self._targets) * workers_per_target)
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -142,7 +142,7 @@ class AvailabilitySampler:
             self._samples[BALANCER_TARGET].append(Sample(started_at, self.now(), is_served))
 
     def _sample_port_without_active_node(self) -> None:
-        """Record a failed connection to the application's port, if no node passes its probe.
+        """Record a failed connection to the service's port, if no node passes its probe.
 
         A success is ignored, because it may be the earlier result of a service that is stopping.
         """

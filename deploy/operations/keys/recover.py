@@ -61,7 +61,7 @@ from deploy.release.site_releases import (
 )
 from deploy.release.version_encryption import (
     decrypt_checksums,
-    get_application_file_path,
+    get_version_file_path,
     parse_checksums,
 )
 from deploy.review.cluster.refused_release import Refusal, find_refusal
@@ -255,7 +255,7 @@ def restore_site_dir(session: OperatorSession, state: StateDir, cluster: Running
     if release.application:
         _, checksums = decrypt_checksums(release.application, state.key_file)
         names = parse_checksums(checksums)
-        paths.extend(get_application_file_path(release.application, name) for name in names)
+        paths.extend(get_version_file_path(release.application, name) for name in names)
     for path in paths:
         data = download(f"{cluster.web_site}/{path}", DOWNLOAD_TIMEOUT_SECONDS)
         if data is None:

@@ -38,8 +38,8 @@ from deploy.operations.nodes.access import (
 from deploy.publishing import ReleaseChange
 from deploy.release.edit import drop_expired_directives, reencrypt_release, validate_may_sign
 from deploy.release.signing import compute_key_fingerprint, write_key_file
-from deploy.release.site_releases import ReleaseSite, download_application_files
-from deploy.release.version_encryption import encrypt_application_files, renew_salt
+from deploy.release.site_releases import ReleaseSite, download_version_files
+from deploy.release.version_encryption import encrypt_version_files, renew_salt
 from deploy.review.cluster.refused_release import validate_release_not_refused
 from deploy.state_dir import StateDir
 from deploy.status.judging.running_cluster import RunningCluster
@@ -216,8 +216,8 @@ def reencrypt_release_and_files(
         # salt affects only later versions, so the files keep their paths on the site.
         application = renew_salt(release.application, new_key_file)
         release = release._replace(application=application)
-        plain_files = download_application_files(site, application, known_key_files)
-        encrypted_files = encrypt_application_files(plain_files, application, new_key_file)
+        plain_files = download_version_files(site, application, known_key_files)
+        encrypted_files = encrypt_version_files(plain_files, application, new_key_file)
         if not plain_files:  # The download returns nothing if a file is missing or undecryptable.
             unreadable.append("the service's files")
     if unreadable:

@@ -6,7 +6,7 @@ from deploy.cluster.setup_files import SetupFiles, format_checksums
 from deploy.lab import LAB_STATE_DIR
 from deploy.lab.cloud_services import LAB_SITE_DIR
 from deploy.release.site_releases import load_cached_release
-from deploy.release.version_encryption import decrypt_checksums, get_application_file_path
+from deploy.release.version_encryption import decrypt_checksums, get_version_file_path
 from deploy.state_dir import StateDir
 from deploy.status.explaining.lab_memory import describe_memory_shortage, measure_free_lab_bytes
 
@@ -26,7 +26,7 @@ def validate_lab_has_room(setup: SetupFiles, node_count: int) -> None:
         return
     installed_bytes = 0
     if application:
-        directory = LAB_SITE_DIR / get_application_file_path(application, "")
+        directory = LAB_SITE_DIR / get_version_file_path(application, "")
         installed_bytes = sum(path.stat().st_size for path in directory.glob("*"))
     installing_nodes = 1 if release else node_count  # The nodes of a new lab install all at once.
     needed_bytes = (SAVED_COPIES + installing_nodes) * size_bytes

@@ -15,13 +15,13 @@ from deploy.status.explaining.hints import format_hint
 from deploy.status.judging.cluster_view import ClusterView, Verdict, find_lagging_nodes
 from deploy.status.judging.version_state import VersionState, judge_version
 from deploy.status.reading.reason_codes import (
-    APPLICATION_FAILURE_CODES,
     SERVICE_FAILURE_CODES,
+    VERSION_FAILURE_CODES,
     collect_reason_codes,
 )
 from deploy.util.environment import get_program_command
 
-APPLICATION_GRACE_SECONDS = 30.0
+VERSION_GRACE_SECONDS = 30.0
 """How long a failure is tolerated: nodes retry `setup.sh`, and the load balancer lags behind."""
 
 FIRST_VERSION_GRACE_SECONDS = 180.0
@@ -127,7 +127,7 @@ def choose_grace_seconds(view: ClusterView, release: Release) -> float | None:
     states = {judge_version(node, get_version(release)) for node in view.nodes}
     # Only an active node ends a canary's retries, by failing the version.
     if VersionState.RETRYING in states and not view.active:
-        return APPLICATION_GRACE_SECONDS
+        return VERSION_GRACE_SECONDS
     if is_served and (
         states != {VersionState.INSTALLED} or find_lagging_nodes(view, release.generation)
     ):
@@ -138,10 +138,10 @@ def choose_grace_seconds(view: ClusterView, release: Release) -> float | None:
         if is_starting and not any(node.is_declining_role for node in view.nodes):
             return None
         failover_times = (node.worst_case_failover_seconds or 0 for node in view.nodes)
-        return max(APPLICATION_GRACE_SECONDS, 2 * max(failover_times, default=0))
+        return max(VERSION_GRACE_SECONDS, 2 * max(failover_times, default=0))
     reasons = (node.get_reason_fields(name) for node in view.nodes for name in ("setup", "unfit"))
     codes = set().union(*map(collect_reason_codes, reasons))
-    has_failure = codes & (APPLICATION_FAILURE_CODES | SERVICE_FAILURE_CODES)
+    has_failure = codes & (VERSION_FAILURE_CODES | SERVICE_FAILURE_CODES)
     if has_failure and not any(node.application for node in view.nodes):
         return FIRST_VERSION_GRACE_SECONDS
     return None

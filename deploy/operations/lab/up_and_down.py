@@ -94,7 +94,7 @@ from deploy.release.site_releases import (
     read_unverified_release,
 )
 from deploy.release.version_changes import LocalVersion
-from deploy.release.version_content import build_application_files
+from deploy.release.version_content import build_version_files
 from deploy.status.judging.running_cluster import RunningCluster
 from deploy.util.checkout import CHECKOUT_DIR, DEFAULT_NODES_FILE
 from deploy.util.files import format_json
@@ -245,7 +245,7 @@ def apply_live_settings(existing: Lab, requested: Lab) -> Lab:
 
 
 def load_setup_files(settings: Settings, *, with_demo: bool) -> SetupFiles:
-    """Return the application files to install: the demo's, or those that the settings name."""
+    """Return the version files to install: the demo's, or those that the settings name."""
     if (settings.has_application or settings.secrets) and with_demo:
         raise CommandError(
             "--demo installs its own service, so it cannot be combined with --setup or"
@@ -253,7 +253,7 @@ def load_setup_files(settings: Settings, *, with_demo: bool) -> SetupFiles:
         )
     if with_demo:
         return demo.build_setup_files()
-    return build_application_files(settings, console.print)
+    return build_version_files(settings, console.print)
 
 
 def provide_packages(lab: Lab, names: Sequence[str]) -> None:
@@ -471,11 +471,11 @@ def _is_vm(member: Node) -> bool:
     return qemu.is_vm(node.get_container(member))
 
 
-def wait_for_application(lab: Lab) -> bool:
-    """Wait for the `--setup` application to be rolled out, and print the result.
+def wait_for_version(lab: Lab) -> bool:
+    """Wait for the `--setup` version to be rolled out, and print the result.
 
     Returns whether all nodes that are not drained have it and clients are served. Returns True at
-    once if `lab up` does not roll out an application in this lab.
+    once if `lab up` does not roll out a version in this lab.
     """
     if not lab.setup or lab.demo or lab.bare or lab.commit:
         return True

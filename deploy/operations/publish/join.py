@@ -29,7 +29,7 @@ from deploy.operations.publish.to_cluster import PublishOptions, load_validated_
 from deploy.operations.publish.to_directory import publish_to_directory
 from deploy.release.edit import validate_key_is_current
 from deploy.release.site_releases import DirectorySite, load_cached_release
-from deploy.release.version_content import build_application_files
+from deploy.release.version_content import build_version_files
 from deploy.state_dir import StateDir, get_state_dir
 from deploy.util.checkout import CHECKOUT_DIR
 from deploy.util.environment import quote_path
@@ -69,11 +69,11 @@ def prepare_join(nodes_file: Path, balancer: str, config: Path | None, *, signin
     state = get_state_dir(settings.name)
     validate_join_settings(plan)
     # A machine may still run the service by itself, so no other must install it before all have
-    # joined. A machine that joins later installs the published application.
+    # joined. A machine that joins later installs the published version.
     current_release = load_cached_release(state.path)
     has_published_application = bool(current_release and current_release.application)
     if not has_published_application:
-        build_application_files(settings)  # This finds mistakes while they are cheap to correct.
+        build_version_files(settings)  # This finds mistakes while they are cheap to correct.
     address = parse_balancer_address(balancer)
     is_ip_address = not address.strip("0123456789.")
     if settings.frontend == "dns" and is_ip_address:

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from agent.config.service_stop import ServiceStop
 from agent.config.timing import CANARY_START_TIMEOUT_SECONDS
-from agent.protocol.rollout import APPLICATION_TRIAL_SECONDS
+from agent.protocol.rollout import VERSION_TRIAL_SECONDS
 from agent.util.node_warning import PUBLISH_COMMAND
 from deploy import CommandError
 from deploy.node_programs import hold_program
@@ -210,7 +210,7 @@ def wait_for_trial(survey: NodeSurvey, name: str, version: str) -> StartFailure 
     # The rollout does not try a version again that has served here. But a node with another
     # version must not take over just because the first seconds have gone well.
     has_other_version = any(view.application != version for view in others)
-    required_seconds = APPLICATION_TRIAL_SECONDS if has_other_version else 0
+    required_seconds = VERSION_TRIAL_SECONDS if has_other_version else 0
     if has_other_version:
         survey.session.echo(
             f"Version {version} runs on {name}. The other nodes stay drained until it has served"

@@ -42,7 +42,7 @@ def review_directories(cluster: RunningCluster, release: Release, local: LocalVe
     old = cluster.serving_version
     may_have_served = cluster.proven_version or not any(n.has_fresh_status for n in cluster.nodes)
     data = find_shared_data(cluster.nodes, assumed=get_directories(old) if may_have_served else ())
-    serving = cluster.serving_application
+    serving = cluster.serving_entry
     if serving and serving.version != release.application.version:
         added = listed - get_directories(old)
         refuse_overlaps(added, data, cluster.nodes)

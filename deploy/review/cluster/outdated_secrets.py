@@ -51,7 +51,7 @@ def find_outdated_secrets(cluster: RunningCluster, secret_paths: Iterable[str]) 
     pending = {name: value for name, value in local.items() if value != published.get(name)}
     if pending and any(has_version_failed(node, latest) for node in cluster.nodes):
         # The failed version has replaced nothing on the nodes that serve.
-        serving = decrypt_secrets(cluster.serving_application, key_file) or {}
+        serving = decrypt_secrets(cluster.serving_entry, key_file) or {}
         pending = {name: value for name, value in pending.items() if value != serving.get(name)}
     if not pending:
         return {}

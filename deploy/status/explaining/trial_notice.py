@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from agent.protocol.rollout import APPLICATION_TRIAL_SECONDS
+from agent.protocol.rollout import VERSION_TRIAL_SECONDS
 from deploy.status.reading.node_view import NodeView
 
 
@@ -32,4 +32,4 @@ def _describe_way_back(node: NodeView, fallback: str) -> str:
     way_back = f"the cluster goes back to {fallback}"
     if node.step_down_seconds:
         return f"Unless the service starts in time, {way_back}."
-    return f"Unless the service runs well for {APPLICATION_TRIAL_SECONDS:.0f} s, {way_back}."
+    return f"Unless the service runs well for {VERSION_TRIAL_SECONDS:.0f} s, {way_back}."

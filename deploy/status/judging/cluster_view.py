@@ -101,7 +101,7 @@ def fetch_cluster_view(
     """Query all nodes and the load balancer in parallel, and return the state of the cluster.
 
     This takes little more than `FETCH_TIMEOUT_SECONDS`, even if nothing responds. A caller that
-    polls must pass the same `port_probe` each time, to spare the application.
+    polls must pass the same `port_probe` each time, to spare the service.
     """
     node_urls = cluster.node_urls.values()
     with ThreadPoolExecutor(max_workers=2 * len(cluster.nodes) + 3) as pool:
@@ -123,7 +123,7 @@ def fetch_cluster_view(
     if frontend:
         balancer = frontend.result()
     else:
-        balancer = check_application_port(port_probe or PortProbe(cluster.load_balancer), nodes)
+        balancer = check_service_port(port_probe or PortProbe(cluster.load_balancer), nodes)
     view = build_cluster_view(cluster, nodes, balancer)
     return view._replace(
         nodes=tuple(
@@ -133,8 +133,8 @@ def fetch_cluster_view(
     )
 
 
-def check_application_port(port_probe: PortProbe, nodes: Iterable[NodeView]) -> FetchResult:
-    """Return whether the application's port accepts connections, if one node is active."""
+def check_service_port(port_probe: PortProbe, nodes: Iterable[NodeView]) -> FetchResult:
+    """Return whether the service's port accepts connections, if one node is active."""
     active_nodes = [node for node in nodes if node.role == "active"]
     if len(active_nodes) != 1:
         return FetchResult()
@@ -369,7 +369,7 @@ def _has_outcome_changed(before: ClusterView, after: ClusterView) -> bool:
 
 
 def _describe_node_changes(old: NodeView | None, new: NodeView) -> Iterator[str]:
-    """Yield a line for each change in a node's role, application version or release."""
+    """Yield a line for each change in a node's role, version or release."""
     if old is None:
         yield f"{new.node}: {new.role}: {new.reason}"
         return

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
 
-from agent.config.release import Application, Release
+from agent.config.release import PublishedVersion, Release
 from deploy import CommandError
 from deploy.release.edit import deserialize_release
 from deploy.release.site_releases import (
@@ -58,7 +58,7 @@ class RunningCluster:
         return any(has_version_failed(node, latest) for node in self.nodes)
 
     @cached_property
-    def serving_application(self) -> Application | None:
+    def serving_entry(self) -> PublishedVersion | None:
         """The release entry of the proven version, or the latest one if that cannot be found."""
         latest = self.release.application if self.release else None
         if not self.proven_version or (latest and latest.version == self.proven_version):
@@ -70,10 +70,10 @@ class RunningCluster:
 
     @cached_property
     def serving_version(self) -> Version:
-        """The files of `serving_application`. There are none if the cluster has no application."""
-        return self.open_version(self.serving_application)
+        """The files of `serving_entry`. There are none if the cluster has no version."""
+        return self.open_version(self.serving_entry)
 
-    def open_version(self, application: Application | None) -> Version:
+    def open_version(self, application: PublishedVersion | None) -> Version:
         """Return the files of a published version, which are downloaded when they are read."""
         key_file = StateDir(self.folder or Path()).key_file
         if self.site is None:

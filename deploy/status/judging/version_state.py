@@ -2,7 +2,7 @@
 
 from enum import Enum, auto
 
-from agent.config.release import Application, Release
+from agent.config.release import PublishedVersion, Release
 from deploy.status.explaining.unlisted_places import explain_refused_version
 from deploy.status.judging.cluster_view import ClusterView
 from deploy.status.reading.node_view import NodeView
@@ -49,8 +49,8 @@ def list_nodes_in_state(
     return [node for node in view.nodes if judge_version(node, version) == state]
 
 
-def has_version_failed(node: NodeView, application: Application | None) -> bool:
-    """Return whether a node reports that the rollout of an application version has failed."""
+def has_version_failed(node: NodeView, application: PublishedVersion | None) -> bool:
+    """Return whether a node reports that the rollout of a version has failed."""
     if application is None:
         return False
     return judge_version(node, application.version) == VersionState.FAILED

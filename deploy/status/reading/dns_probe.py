@@ -45,7 +45,7 @@ def probe_dns_frontend(
 
     On success, the body names the first node that serves, in the format of `status.json`, so that
     callers can treat it like a response from a load balancer. A caller that polls must pass the
-    same `port_probe` each time, to spare the application.
+    same `port_probe` each time, to spare the service.
     """
     frontend = urlsplit(cluster.load_balancer)
     addresses = resolve_hostname(frontend.hostname or "", timeout_seconds)

@@ -45,7 +45,7 @@ class ClusterEndpoints:
 
     nodes: tuple[Node, ...]
     # The scheme is http if the nodes' own web server is behind the load balancer, tcp if an
-    # application is, and udp if the forwarded port cannot be tested.
+    # service is, and udp if the forwarded port cannot be tested.
     load_balancer: str
     load_balancer_stats: str | None  # The URL of HAProxy's statistics, in the lab.
     cluster_port: int

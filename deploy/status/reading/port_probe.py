@@ -1,4 +1,4 @@
-"""Check that the application's TCP port accepts connections, without harming the application.
+"""Check that the service's TCP port accepts connections, without harming the service.
 
 A check connects and hangs up without a request. Many servers count that as an error or an attack,
 so checks that reach the server must be rare. Those that do not reach it are harmless.

@@ -7,7 +7,7 @@ ReasonFields = Mapping[str, Any]
 """A machine-readable reason: a "code", its string fields, and optionally a nested "cause"."""
 
 SERVICE_FAILURE_CODES = {"service_failed", "service_not_started", "service_stopped"}
-APPLICATION_FAILURE_CODES = {"application_failed", "application_unreadable", "setup_failed"}
+VERSION_FAILURE_CODES = {"application_failed", "application_unreadable", "setup_failed"}
 LONG_TERM_PASSIVE_CODES = {
     *SERVICE_FAILURE_CODES,
     "late_start",

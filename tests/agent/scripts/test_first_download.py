@@ -12,7 +12,7 @@ from agent.version.download import fetch_files, store_secrets
 from agent.version.install.description import INSTALLER_NAME
 from agent.version.install.setup_state import SetupError, SetupPaths
 from deploy.cluster.setup_files import format_checksums
-from deploy.release.version_encryption import build_application, encrypt_application_files
+from deploy.release.version_encryption import build_published_version, encrypt_version_files
 from tests.support.builds import write_tree
 from tests.support.http_server import Page, open_web_servers
 from tests.support.messages import assert_names
@@ -33,9 +33,9 @@ def boot(tmp_path, monkeypatch):
     monkeypatch.setenv("no_proxy", "*")
 
     def download(delay_seconds, *, published=SETUP):
-        application = build_application(published, {}, None, paths.cluster_key)
+        application = build_published_version(published, {}, None, paths.cluster_key)
         release = json.dumps({"generation": 1, "application": to_json(application, sparse=True)})
-        files = encrypt_application_files(published, application, paths.cluster_key)
+        files = encrypt_version_files(published, application, paths.cluster_key)
         pauses = []
 
         def skip_pause(seconds):

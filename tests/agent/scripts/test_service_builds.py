@@ -16,7 +16,7 @@ from agent.version.install import installed_paths
 from agent.version.install.hidden_changes import HiddenChange, read_file_state
 from agent.version.install.own_files import install_files, uninstall_all_files_except
 from deploy.cluster.settings import load_settings
-from deploy.release.version_content import build_application_files
+from deploy.release.version_content import build_version_files
 from tests.support.builds import LARGE_BYTES, describe_tree, write_tree
 from tests.support.installation import install_operator_files
 from tests.support.messages import raises_refusal
@@ -39,7 +39,7 @@ class Node:
         write_tree(self.directory / "dist", tree)
         config = self.directory / "cluster.toml"
         config.write_text(f'[service]\nunits = "app"\nfiles = {{ {files} }}')
-        version = build_application_files(load_settings(config, {}))
+        version = build_version_files(load_settings(config, {}))
         write_tree(self.work_dir, version)
         write_tree(self.paths.config_dir / "setup", version)
         os.chdir(self.work_dir)

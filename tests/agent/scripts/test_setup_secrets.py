@@ -9,7 +9,7 @@ import pytest
 from agent.config.installed_secrets import SECRET_NAMES_FILE
 from agent.util.json_codec import to_json
 from agent.util.refusal import parse_refusal
-from deploy.release.version_encryption import build_application
+from deploy.release.version_encryption import build_published_version
 from tests.agent.scripts.test_setup import Node
 from tests.support.http_server import open_web_servers
 from tests.support.messages import assert_names
@@ -38,7 +38,7 @@ class SecretsNode(Node):
         setup = {"setup.sh": SCRIPT}
         if secrets:
             setup[SECRET_NAMES_FILE] = "".join(f"{name}\n" for name in secrets).encode()
-        application = build_application(setup, secrets, None, self.operator_key)
+        application = build_published_version(setup, secrets, None, self.operator_key)
         release = {"generation": 1, "application": to_json(application, sparse=True)}
         (self.etc / "releases/1").mkdir(parents=True, exist_ok=True)
         (self.etc / "releases/1/release.json").write_text(json.dumps(release))

@@ -14,7 +14,7 @@ from agent.version.install.description import EXIT_EXPLAINED, INSTALLER_NAME
 from deploy.cluster.settings import load_settings
 from deploy.cluster.setup_files import format_checksums
 from deploy.release.edit import build_agent
-from deploy.release.version_content import build_application_files
+from deploy.release.version_content import build_version_files
 
 USER_IDS = {"shop": 701, "redis": 702, "mysql": 703}
 # `show` prints the properties of a unit file, or of the file that an alias links to. As with
@@ -107,7 +107,7 @@ class InstallerNode:
         config.write_text(f"disk_gib = 1\n{settings}\n[service]\n{table}\n")
         for name, text in (files or {}).items():
             config.with_name(name).write_text(text)
-        return self.install_version(build_application_files(load_settings(config, {})), code)
+        return self.install_version(build_version_files(load_settings(config, {})), code)
 
     def install_version(self, files, code=0):
         """Run the first of a version's files, as setup.py does."""

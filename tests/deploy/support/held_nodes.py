@@ -11,9 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.config.release import Application
+from agent.config.release import PublishedVersion
 from agent.config.service_stop import ServiceStop, read_service_stop
-from agent.protocol.rollout import APPLICATION_TRIAL_SECONDS
+from agent.protocol.rollout import VERSION_TRIAL_SECONDS
 from agent.util.json_codec import to_json
 from agent.util.reason import Reason
 from agent.version.rollout.failed_setup import FailedSetup
@@ -37,7 +37,9 @@ POLL_SECONDS = 4
 
 
 def publish(release, version):
-    return record_version_in_stop(release, release._replace(application=Application(version, "")))
+    return record_version_in_stop(
+        release, release._replace(application=PublishedVersion(version, ""))
+    )
 
 
 @dataclass
@@ -148,7 +150,7 @@ class HeldNodes:
             node.serves_from = self.now + self.start_seconds
             self.runs.append((name, node.installed))
         is_on_trial = stop.canary == name and node.installed == application.version
-        has_served = self.now - node.serves_from >= APPLICATION_TRIAL_SECONDS
+        has_served = self.now - node.serves_from >= VERSION_TRIAL_SECONDS
         if is_on_trial and has_served and not self.failure:
             node.proven = node.installed
 

@@ -65,7 +65,7 @@ def lab_up(monkeypatch, capsys):
             patch.setattr(apply_release, "poll_cluster_views", poll)
             patch.setattr(up_and_down, "load_cached_release", lambda _: release)
             lab = Lab(build_lab_plan(()), setup={"setup.sh": b""})
-            has_succeeded = up_and_down.wait_for_application(lab)
+            has_succeeded = up_and_down.wait_for_version(lab)
         return Result(has_succeeded, clock.seconds, capsys.readouterr().out)
 
     return run

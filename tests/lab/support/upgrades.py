@@ -83,8 +83,8 @@ def copy_checkout_with_short_trial(directory, seconds):
     for path in filter(Path.is_file, CHECKOUT.glob("*.*")):
         shutil.copy(path, directory)
     source = directory / Path(rollout.__file__).relative_to(CHECKOUT)
-    definition = "APPLICATION_TRIAL_SECONDS = {:.1f}".format
-    original = definition(rollout.APPLICATION_TRIAL_SECONDS)
+    definition = "VERSION_TRIAL_SECONDS = {:.1f}".format
+    original = definition(rollout.VERSION_TRIAL_SECONDS)
     source.write_text(replace_once(source.read_text(), original, definition(seconds)))
     return directory
 

@@ -79,11 +79,11 @@ class RolloutCluster(PatchingCluster):
         self.rollout_log.clear()
 
     def application(self, text):
-        """Return the release's `Application` entry for a version."""
+        """Return the release's `PublishedVersion` entry for a version."""
         if text not in self.versions:
             digest = sha256(text.encode()).hexdigest()
             secret = encrypt_once(f"# salt\n{digest}  setup.sh", self.key)
-            self.versions[text] = AGENT.Application(digest[:8], secret)
+            self.versions[text] = AGENT.PublishedVersion(digest[:8], secret)
         return self.versions[text]
 
     def publish_again(self, text):
@@ -126,7 +126,7 @@ class RolloutCluster(PatchingCluster):
             self.run_setup_script(self.nodes[name])
 
     def get_feature(self, node):
-        """Return the node's `ApplicationUpdateFeature`, which is created once per run."""
+        """Return the node's `RolloutFeature`, which is created once per run."""
         self.current = node
         cached = self.features.get(node.name)
         if not cached or cached[0] is not node.run:
@@ -135,7 +135,7 @@ class RolloutCluster(PatchingCluster):
             machine = SimpleNamespace(paths=self.paths[node.name], **facts)
             background = SimpleNamespace(create_worker=lambda _: ImmediateWorker())
             until = time.monotonic() + 3600  # On a busy host, openssl must not time out.
-            feature = self.get_rules(node.name).ApplicationUpdateFeature(machine, background, until)
+            feature = self.get_rules(node.name).RolloutFeature(machine, background, until)
             cached = self.features[node.name] = node.run, feature
         cached[1].node.role = node.state.role if node.state else ""
         return cached[1]
