@@ -1,6 +1,6 @@
 """Decide which webhook messages are due, and remember which ones have been sent.
 
-availability_notifications.py decides on the message about who serves clients. Every other message
+availability.py decides on the message about who serves clients. Every other message
 is identified by its topic, such as "unpatched". It is due once its condition has lasted long
 enough, and is sent only once for as long as the condition applies.
 """

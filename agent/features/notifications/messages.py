@@ -1,7 +1,7 @@
 """Word the webhook messages about the cluster's current condition.
 
 Each message has a topic, which is a key that identifies the condition, such as "unpatched".
-notification_state.py uses the topics to send each message only once.
+due_messages.py uses the topics to send each message only once.
 """
 
 from collections.abc import Collection, Iterable, Mapping

@@ -1,6 +1,6 @@
 """Notify operators through a webhook when the active node changes or something is wrong.
 
-notification_messages.py words the messages, and notification_state.py decides when they are due.
+messages.py words the messages, and due_messages.py decides when they are due.
 This module delivers them.
 """
 
