@@ -12,7 +12,8 @@ from agent.version.install.description import DESCRIPTION_NAME
 CRON_REFUSAL_PREFIX = "the installation added a cron job to "
 """setup.py begins its message in `setup.failed` with this text, so it must not change."""
 
-ACTIVE_NODE_GUARD = "systemctl is-active --quiet active.target &&"
+ACTIVE_NODE_GUARD = "systemctl is-active --quiet active.target || exit 0;"
+"""Unlike `&&`, this also guards a job that has several commands."""
 EVERY_NODE_COMMENT = "# on every node"
 SYSTEM_CRONTABS = ("/etc/crontab", "/etc/anacrontab")
 CRONTAB_SPOOL = "/var/spool/cron/crontabs"
@@ -99,7 +100,7 @@ def advise_on_cron_job(paths: Paths, name: str) -> str:
     everywhere = f'If every node must run it, end its command with "{EVERY_NODE_COMMENT}"'
     if DESCRIPTION_NAME not in (read_optional_text(paths.setup_checksums) or "").split():
         if is_cron_script(name):
-            return f'make "{ACTIVE_NODE_GUARD[:-2]}|| exit 0" its first command. {everywhere}'
+            return f'make "{ACTIVE_NODE_GUARD[:-1]}" its first command. {everywhere}'
         return f'begin its command with "{ACTIVE_NODE_GUARD}". {everywhere}'
     detail = ""
     if directory == CRONTAB_SPOOL:

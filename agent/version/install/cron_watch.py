@@ -39,6 +39,7 @@ from agent.version.install.setup_state import (
 )
 
 PACKAGE_QUERY_SECONDS = 60
+DISABLED_JOBS_BACKUP = "/var/backups/disabled-cron-jobs"
 
 
 class CronWatch(NamedTuple):
@@ -47,6 +48,7 @@ class CronWatch(NamedTuple):
     seen_jobs: dict[str, list[str]]
     seen_change_times: dict[str, int]
     added_jobs: dict[str, list[str]]  # The list is empty if a file was only written again.
+    original_jobs: dict[str, list[str]] | None = None  # These were there at the first look.
 
 
 def load_cron_watch(paths: SetupPaths) -> CronWatch | None:
@@ -74,7 +76,8 @@ def advance_cron_watch(paths: SetupPaths, watch: CronWatch | None, *, blames_scr
         new = [job for job in jobs[name] if job not in watch.seen_jobs.get(name, ())]
         if new or times[name] != watch.seen_change_times.get(name):
             added[name] = [*added.get(name, ()), *new]
-    watch = watch._replace(seen_jobs=jobs, seen_change_times=times, added_jobs=added)
+    original = jobs if watch.original_jobs is None else watch.original_jobs
+    watch = CronWatch(jobs, times, added, original)
     write_atomic(paths.cron_watch, json.dumps(watch), sync=True, mode=0o600)
 
 
@@ -93,8 +96,15 @@ def find_jobs_of_script(paths: SetupPaths) -> dict[str, list[str]]:
     """Return the cron files that the script has written, each with the jobs that are new in it."""
     advance_cron_watch(paths, load_cron_watch(paths), blames_script=True)
     watch = load_cron_watch(paths) or CronWatch({}, {}, {})
+
+    def select_new(name: str, added: list[str]) -> list[str]:
+        original = (watch.original_jobs or {}).get(name, [])
+        if len(watch.seen_jobs[name]) <= len(original):
+            return []  # An old job may get another command each time, such as a random delay.
+        return [job for job in added if job in watch.seen_jobs[name] and job not in original]
+
     return {
-        name: [job for job in added if job in watch.seen_jobs[name]]
+        name: select_new(name, added)
         for name, added in watch.added_jobs.items()
         if name in watch.seen_jobs and not is_cron_file_of_package(paths, name)
     }
@@ -113,15 +123,38 @@ def disable_cron_jobs(paths: SetupPaths, jobs: dict[str, list[str]]) -> None:
         has_other_job = any(line.lstrip().startswith(tuple("@*0123456789")) for line in kept)
         if is_cron_script(name) or (name.startswith("/etc/cron.d/") and not has_other_job):
             path.unlink()
-            continue
-        status = path.stat()
-        write_atomic(
-            path,
-            "\n".join(kept).encode(errors="surrogateescape"),
-            sync=True,
-            mode=stat.S_IMODE(status.st_mode),
-            owner=(status.st_uid, status.st_gid),
-        )
+        else:
+            write_cron_lines(path, kept)
+
+
+def write_cron_lines(path: Path, lines: list[str]) -> None:
+    """Replace the lines of a cron file, and keep its owner and its mode."""
+    status = path.stat()
+    write_atomic(
+        path,
+        "\n".join(lines).encode(errors="surrogateescape"),
+        sync=True,
+        mode=stat.S_IMODE(status.st_mode),
+        owner=(status.st_uid, status.st_gid),
+    )
+
+
+def delete_replaced_cron_files(paths: SetupPaths, shipped: Collection[str]) -> None:
+    """Delete a script's cron files that `files` replaces, or they would return as the originals."""
+    for name in list_unguarded_jobs(paths).keys() & set(shipped).difference(SYSTEM_CRONTABS):
+        if not is_cron_file_of_package(paths, name):
+            Path(paths.root, name[1:]).unlink()
+
+
+def keep_disabled_cron_files(paths: SetupPaths) -> None:
+    """Give up the jobs that another version has disabled. One may have been somebody else's."""
+    if paths.disabled_cron_dir.exists():
+        backups = Path(paths.root, DISABLED_JOBS_BACKUP[1:])
+        backups.mkdir(mode=0o700, parents=True, exist_ok=True)
+        copy = ("cp", "--archive", "--remove-destination", "-T")
+        run_program(*copy, str(paths.disabled_cron_dir), str(backups))
+        shutil.rmtree(paths.disabled_cron_dir)
+        print(f"The disabled cron jobs are now in {DISABLED_JOBS_BACKUP}.", flush=True)
 
 
 def restore_cron_files(paths: SetupPaths, skipped: Collection[str]) -> list[str]:
@@ -129,9 +162,18 @@ def restore_cron_files(paths: SetupPaths, skipped: Collection[str]) -> list[str]
     restored = []
     for copy in list(paths.disabled_cron_dir.rglob("*")):
         name = f"/{copy.relative_to(paths.disabled_cron_dir)}"
-        if not copy.is_dir() and name not in skipped:
-            run_program("mv", "--force", "-T", str(copy), str(Path(paths.root, name[1:])))
-            restored.append(name)
+        if copy.is_dir() or name in skipped:
+            continue
+        path = Path(paths.root, name[1:])
+        if path.is_file() and not is_cron_script(name):  # It may have gained other lines since.
+            lines = read_cron_file(paths, name).splitlines()
+            earlier = copy.read_text(errors="surrogateescape").splitlines()
+            lost = [each for each in earlier if find_unguarded_command(name, each)]
+            write_cron_lines(path, [*lines, *(each for each in lost if each not in lines), ""])
+            copy.unlink()
+        else:
+            run_program("mv", "--force", "-T", str(copy), str(path))
+        restored.append(name)
     return restored
 
 
@@ -163,7 +205,7 @@ def refuse_new_cron_jobs(paths: SetupPaths) -> Iterator[None]:
     disable_cron_jobs(paths, find_jobs_of_script(paths))  # An attempt may have been interrupted.
     files_hash = hash_file(paths.setup_checksums)
     if read_lines(paths.cron_watch_version) != [files_hash]:
-        shutil.rmtree(paths.disabled_cron_dir, ignore_errors=True)
+        keep_disabled_cron_files(paths)
         write_lines(paths.cron_watch_version, [files_hash])
     advance_cron_watch(paths, CronWatch({}, {}, {}), blames_script=False)
     try:

@@ -23,6 +23,7 @@ from agent.version.install.apache import free_port_80, restart_apache, restore_a
 from agent.version.install.confinement import render_confinement_files
 from agent.version.install.cron import convert_cron_files
 from agent.version.install.cron_daemon import start_cron, validate_cron_users
+from agent.version.install.cron_watch import delete_replaced_cron_files
 from agent.version.install.data_directories import (
     create_missing_directories,
     has_shared_disk,
@@ -54,6 +55,7 @@ from agent.version.install.proven_version import warn_if_proven
 from agent.version.install.refuse_unlisted import record_new_places, refuse_unlisted_places
 from agent.version.install.renumber import apply_pending_id_changes
 from agent.version.install.room import validate_room_for_files
+from agent.version.install.setup_state import SetupPaths
 from agent.version.install.shipped_units import list_shipped_services
 from agent.version.install.sources import (
     Link,
@@ -227,6 +229,7 @@ def install_service(service: NodeService) -> None:
     keep_programs(ROOT)
     cron_files = convert_cron_files(operator_files)
     operator_files |= cron_files
+    delete_replaced_cron_files(SetupPaths(), cron_files)
 
     # These drop-ins keep the units from starting on a passive node during the installation.
     start_guards = {get_drop_in_path(unit): START_GUARD_DROP_IN.encode() for unit in service.units}

@@ -3,10 +3,15 @@
 tests/lab/test_jobs_of_versions.py has the real cron, crontab and dpkg.
 """
 
+import re
+import subprocess
+
 import pytest
 
 from agent.util.paths import Paths
 from agent.version.install.cron_jobs import list_warned_cron_files
+from agent.version.install.cron_watch import delete_replaced_cron_files
+from agent.version.install.setup_state import SetupPaths
 from agent.version.rollout.setup_result import find_setup_problem
 from tests.agent.scripts.test_setup import Node
 from tests.agent.support.fake_systemd import write_program
@@ -162,3 +167,41 @@ def test_job_of_a_failed_or_interrupted_attempt_does_not_pass_for_an_old_one(nod
     node.run_setup()
     assert not install(node, "true")
     assert not has_job(node)
+    assert "/opt/send" in (node.root / "var/backups/disabled-cron-jobs" / CRON_FILE).read_text()
+
+
+def test_printed_guard_holds_for_a_job_with_several_commands(node):
+    (guard,) = re.findall(r'"(systemctl is-active[^"]*)"', install(node, ADD_FILE))
+    job = f"systemctl() {{ return 3; }}; {guard} cd /; echo sent"
+    assert subprocess.check_output(["sh", "-c", job]) == b""
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        f"rm {CRON_FILE}; dpkg-hook before; dpkg-hook after; {ADD_FILE}",
+        f'echo "{JOB} --delay $$" > {CRON_FILE}',
+    ],
+)
+def test_job_of_the_serving_version_is_not_refused_however_the_script_writes_it(node, commands):
+    (node.root / CRON_FILE).write_text(f"{JOB}\n")
+    assert not install(node, commands)
+    assert list_warned(node) == [f"/{CRON_FILE}"]
+
+
+def test_restored_job_does_not_replace_a_later_line(node):
+    later = "@daily /opt/later # on every node"
+    first = f"echo '@daily /opt/send' > {CRONTAB}; touch written"
+    assert not install(
+        node, f"if [ -e written ]; then echo '{later}' >> {CRONTAB}; else {first}; fi"
+    )
+    assert set((node.root / CRONTAB).read_text().splitlines()) == {later, "@daily /opt/send"}
+
+
+def test_file_of_a_script_is_not_kept_as_the_original_of_a_shipped_one(node, monkeypatch):
+    monkeypatch.setenv("PATH", str(node.bin), prepend=":")
+    for name in ("billing", "poller", "by-hand"):
+        (node.root / "etc/cron.d" / name).write_text(f"{JOB}\n")
+    shipped = ["/etc/cron.d/billing", "/etc/cron.d/poller"]  # A package has the second one.
+    delete_replaced_cron_files(SetupPaths(str(node.root)), shipped)
+    assert {path.name for path in node.root.glob("etc/cron.d/*")} == {"poller", "by-hand"}
