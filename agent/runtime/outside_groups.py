@@ -25,6 +25,7 @@ FOREIGN_PROGRAMS = (
 UNMANAGED_CONTAINER_GROUPS = ("docker/*/", "libpod_parent/libpod-*/")
 """Docker and Podman create these groups if they are told not to ask systemd for a scope."""
 CONTAINER_GROUP_PATTERN = re.compile(r"(^|/)(docker|libpod|crio|cri-containerd|nerdctl)[-_/]")
+CLUSTER_UNIT_PATTERN = re.compile(r"\nDescription=Cluster( agent)?:")
 CLOCK_TICK_SECONDS = 1 / os.sysconf("SC_CLK_TCK")
 
 
@@ -37,6 +38,25 @@ def list_existing_names(paths: Paths) -> set[str]:
     """Return the names of all transient units and containers, even of those without a process."""
     units = {path.name for path in paths.transient_units_dir.glob("*")}
     return units | set(map(name_group, list_unmanaged_containers(paths)))
+
+
+def list_running_names(paths: Paths) -> set[str]:
+    """Return the transient units and containers that run, or that may be waiting for a restart."""
+    restarting = {
+        path.name
+        for path in paths.transient_units_dir.glob("*.service")
+        if "\nRestart=" in (read_optional_text(path) or "")
+    }
+    return restarting | set(map(name_group, list_new_groups(paths, ())))
+
+
+def identify_unit_file(paths: Paths, name: str) -> str:
+    """Return a text that changes if a transient unit is replaced by another one of its name."""
+    try:
+        status = (paths.transient_units_dir / name).stat()
+    except OSError:
+        return ""
+    return f"{status.st_ino} {status.st_mtime_ns}"
 
 
 def list_unmanaged_containers(paths: Paths) -> list[str]:
@@ -88,7 +108,7 @@ def has_other_owner(paths: Paths, group: str, began_at: float) -> bool:
     unit_file = paths.transient_units_dir / name
     if any(unit_file.with_suffix(suffix).exists() for suffix in (".timer", ".path", ".socket")):
         return True
-    if "\nDescription=Cluster" in (read_optional_text(unit_file) or ""):
+    if CLUSTER_UNIT_PATTERN.search(read_optional_text(unit_file) or ""):
         return True
     pids = (read_optional_text(paths.cgroup_root / group / "cgroup.procs") or "").split()
     return any(is_foreign_process(paths, pid, group, began_at) for pid in pids)

@@ -11,9 +11,10 @@ from agent.runtime.outside_groups import (
     CONTAINER_GROUP_PATTERN,
     has_other_owner,
     has_processes,
+    identify_unit_file,
     is_in_kill_list,
-    list_existing_names,
     list_new_groups,
+    list_running_names,
     name_group,
 )
 from agent.util.clocks import read_boot_clock
@@ -43,6 +44,8 @@ class StartWatch(NamedTuple):
     is_first_of_cluster: Annotated[bool, "first"] = False
     # These units and containers existed before the start, or have another owner.
     spared_names: Annotated[tuple[str, ...], "spared"] = ()
+    # These pairs identify the units from before the start, which the start may replace.
+    old_units: Annotated[tuple[tuple[str, str], ...], "old_units"] = ()
     served_at: Annotated[float, "served"] = 0.0  # This is 0 until the start is complete.
     suspects: Annotated[tuple[str, ...], "suspects"] = ()
     escaped: Annotated[tuple[str, ...], "escaped"] = ()
@@ -84,8 +87,9 @@ def begin_start_watch(paths: Paths, term: int) -> None:
         forget_start_watch(paths)
         return
     began_at = read_boot_clock()
-    names = tuple(sorted(list_existing_names(paths)))
-    save_start_watch(paths, StartWatch(term, began_at, spared_names=names))
+    names = tuple(sorted(list_running_names(paths)))
+    old_units = tuple((name, identify_unit_file(paths, name)) for name in names)
+    save_start_watch(paths, StartWatch(term, began_at, spared_names=names, old_units=old_units))
 
 
 def mark_first_start(paths: Paths, term: int) -> None:
@@ -102,6 +106,15 @@ def complete_start_watch(paths: Paths, term: int) -> None:
         save_start_watch(paths, watch._replace(served_at=read_boot_clock()))
 
 
+def forget_replaced_units(paths: Paths, watch: StartWatch) -> StartWatch:
+    """Return the watch without the names of old units that have ended, or have been replaced."""
+    gone = {name for name, file in watch.old_units if identify_unit_file(paths, name) != file}
+    return watch._replace(
+        spared_names=tuple(name for name in watch.spared_names if name not in gone),
+        old_units=tuple(unit for unit in watch.old_units if unit[0] not in gone),
+    )
+
+
 def review_suspects(paths: Paths, watch: StartWatch) -> StartWatch:
     """Return the watch with the current suspects, and with those of them that have escaped."""
     served_seconds = read_boot_clock() - watch.served_at if watch.served_at else 0
@@ -112,6 +125,7 @@ def review_suspects(paths: Paths, watch: StartWatch) -> StartWatch:
         if (paths.transient_units_dir / name_group(group)).exists() or has_processes(paths, group)
     }
     if served_seconds < LATE_SCOPE_SECONDS:
+        watch = forget_replaced_units(paths, watch)
         for group in list_new_groups(paths, watch.spared_names):
             if not (watch.served_at and group.endswith(".service")):
                 groups.add(group)
@@ -143,7 +157,9 @@ def describe_escape(group: str) -> NodeWarning:
         )
     elif name.startswith("snap."):
         remedy = "list the snap's own service in cluster.toml, or use a package instead of the snap"
-    else:
+    elif name.startswith("run-") or name.endswith(".service"):
         remedy = "give systemd-run the option --slice=active.slice"
+    else:
+        remedy = "make the program that creates it use the slice active.slice, or no scope at all"
     message = f"{name} appeared while the service started, and runs outside its control groups"
     return NodeWarning("start_escaped", message, remedy)

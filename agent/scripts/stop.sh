@@ -91,7 +91,10 @@ is_escaping() {
         [ ! -e "$transient_dir/${name%.*}.$trigger" ] || return
     done
     while read -r line; do
-        case $line in Description=Cluster* | Slice=active[.-]* | Slice=user[.-]* | Slice=azure[.-]*) return 1 ;; esac
+        case $line in
+            Description=Cluster:* | "Description=Cluster agent:"*) return 1 ;;
+            Slice=active[.-]* | Slice=user[.-]* | Slice=azure[.-]*) return 1 ;;
+        esac
     done < "$transient_dir/$name"
     read -r no_login < /proc/1/loginuid
     while read -r pid; do

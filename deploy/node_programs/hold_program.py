@@ -171,9 +171,14 @@ def find_permanent_units(units: Units) -> set[str]:
     return find_pulled_in_units(roots, units, within=set(units), skipping=TRIGGER_SUFFIXES)
 
 
+def list_escaped_cgroups() -> list[str]:
+    """Return the cgroups that the start of the service has left outside its units."""
+    return " ".join(read_file(PATHS.suspect_list).split("\n")[2:]).split()
+
+
 def list_populated_cgroups() -> list[Path]:
     """Return the cgroups of the service that have processes."""
-    names = ["active.slice", *read_file(PATHS.cgroup_list).split()]
+    names = ["active.slice", *read_file(PATHS.cgroup_list).split(), *list_escaped_cgroups()]
     cgroups = [Path(PATHS.root, "sys/fs/cgroup", name.lstrip("/")) for name in names]
     return [cgroup for cgroup in cgroups if "populated 1" in read_file(cgroup / "cgroup.events")]
 
@@ -323,6 +328,10 @@ def end_remaining_processes(jobs: dict[str, str]) -> str:
     """Kill what has outlived its unit, as a demotion does. Return "" if nothing has."""
     cgroups = list_populated_cgroups()
     if cgroups and "active.slice" not in jobs:
+        # systemd would restart an escaped service after a kill.
+        names = (name.rpartition("/")[2].removeprefix("_") for name in list_escaped_cgroups())
+        if escaped := [name for name in names if name.endswith(".service")]:
+            is_accepted_by_systemd("stop", "--no-block", "--", *escaped)
         for cgroup in cgroups:
             with contextlib.suppress(FileNotFoundError):
                 (cgroup / "cgroup.kill").write_text("1", encoding="utf-8")

@@ -82,6 +82,7 @@ ESCAPING = {
     "systemd-run": Group(WORKER),
     "name with a prefix": Group("system.slice/_io.service"),
     "name with a backslash": Group(r"system.slice/a\x2db.service"),
+    "description like ours": Group(WORKER, description="Clustering worker"),
     "own slice": Group("shop.slice/shop-jobs.slice/worker.service"),
     "scope": Group("system.slice/run-r1.scope", parent_group="system.slice/web.service"),
     "snap": Group("system.slice/snap.shop.shop-1.scope"),
@@ -149,6 +150,22 @@ def test_unit_that_waits_for_its_restart_is_not_overlooked(paths, setting, has_a
     if not has_agent_hung:
         complete_start_watch(paths, 7)
     assert (WORKER in run_after_definitions(paths, "find_cgroups; echo $suspects")) == (not setting)
+
+
+@pytest.mark.parametrize("was_running", [False, True])
+def test_new_unit_with_the_name_of_a_leftover_is_killed(paths, was_running):
+    if was_running:
+        create_group(paths, Group(WORKER))
+        os.utime(paths.transient_units_dir / "worker.service", (0, 0))
+    else:
+        write_tree(paths.transient_units_dir, {"worker.service": "# It has failed.\n"})
+    begin_start_watch(paths, 7)
+    if was_running:
+        create_group(paths, Group(WORKER))
+    else:
+        write_tree(paths.cgroup_root / WORKER, {"cgroup.events": "populated 1\n"})
+    complete_start_watch(paths, 7)
+    assert is_killed(paths, Group(WORKER))
 
 
 def test_operators_unit_after_the_start_is_not_killed(paths):
