@@ -82,6 +82,20 @@ def test_escape_fails_a_trial(tmp_path, suite):
 
 
 @with_no_lab
+def test_stop_ends_what_has_escaped(tmp_path, suite):
+    write_tree(tmp_path, FILES)
+    with ServiceLab(tmp_path, suite).run() as lab:
+        run_script(lab, "node2", "touch /run/escape")
+        run_slow_command("switchover", "--to", "node2", CLUSTER)
+        lab.wait_until_active("node2")
+        assert find_daemons(lab, "node2").keys() >= ESCAPED | BYSTANDERS
+        run_slow_command("stop", CLUSTER)
+        daemons = find_daemons(lab, "node2").keys()
+        assert daemons >= BYSTANDERS
+        assert not daemons & ESCAPED
+
+
+@with_no_lab
 def test_escape_of_a_proven_version_ends_with_the_term(tmp_path, suite):
     write_tree(tmp_path, FILES)
     with ServiceLab(tmp_path, suite).run() as lab:
