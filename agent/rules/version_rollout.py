@@ -166,7 +166,7 @@ def has_target_version_served(rollout: RolloutContext) -> bool:
 
 
 def adopt_failure_from_before_first_rollout(rollout: RolloutContext) -> RolloutStep | None:
-    """Return a step that fails the first rollout if a peer reports a version error, or None.
+    """Return a step that fails the first rollout if a peer reports its failure, or None.
 
     Before the first rollout, nodes install a version without being told to. Their failure does not
     count if the operator has published the version again in order to retry it.

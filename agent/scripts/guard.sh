@@ -12,7 +12,7 @@ fi
 
 # An ordinary user of one node could block another node's web server with a few hundred unfinished requests. Routing
 # rules can match the user ID (ip-rule(8)), so a rule sends such connections to a table of `prohibit` routes. That table
-# lists only the nodes, because the application may need the same port on other hosts.
+# lists only the nodes, because the service may need the same port on other hosts.
 table=70080 # This is above every port number and the small numbers that other software gives its tables.
 list_addresses='
 import json, re, sys

@@ -1,4 +1,4 @@
-"""Cuts large version files into parts, and keeps the parts' names out of messages."""
+"""Cuts a version's large files into parts, and keeps the parts' names out of messages."""
 
 from collections.abc import Iterable, Mapping
 

@@ -349,7 +349,7 @@ class RolloutFeature(FitnessCheck):
         """Record the published version, and resume an installation if need be.
 
         The main loop calls this at the end of each pass. Returning False would keep a newly updated
-        agent from passing its trial period. Version errors must not do that, so return True.
+        agent from passing its trial period. A failed version must not, so return True.
         """
         result = self.last_result
         application = self.published_entry

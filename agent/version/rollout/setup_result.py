@@ -16,7 +16,7 @@ MAX_PROBLEM_CHARS = 300
 def find_setup_problem(paths: Paths) -> Reason | None:
     """Return why setup.py has not finished installing the version, or None if all is well.
 
-    If the setup failed, the reason's field `file` names the version file that caused it.
+    If the setup failed, the reason's field `file` names the file that caused it.
     """
     if not is_setup_unfinished(paths):
         return None

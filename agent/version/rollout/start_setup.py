@@ -120,7 +120,7 @@ def is_part_of_active_target(paths: Paths, unit: str) -> bool:
 
 
 def record_manual_installation(paths: Paths, checksums: str) -> None:
-    """Mark the listed version files as installed, so that setup.py does not run for them."""
+    """Mark the listed files as installed, so that setup.py does not run for them."""
     (paths.config_dir / "setup.done").touch()
     write_atomic(paths.setup_checksums, checksums, sync=True)
 

@@ -1,4 +1,4 @@
-"""Refuses version files that would leak or be lost, and warns of those that may be."""
+"""Refuses files that would leak or be lost, and warns of those that may be."""
 
 import json
 import re
