@@ -53,8 +53,8 @@ if not root.exists():
 if "json.load" not in sys.argv[-1]:
     sys.exit(print("logged in to", sys.argv[-2]))
 program, name, arguments = json.load(sys.stdin)
-exec(program)
-ROOT = root
+assert "PATHS = Paths()" in program
+exec(program.replace("PATHS = Paths()", f"PATHS = Paths({{str(root)!r}})"))
 print(json.dumps(globals()[name](*arguments)))
 """
 

@@ -10,8 +10,9 @@ if "-G" in sys.argv:
     sys.exit()
 assert sys.argv[sys.argv.index("-l") + 1] == "azureuser"
 program, name, arguments = json.load(sys.stdin)
-exec(program)
-ROOT = pathlib.Path({disks!r}, sys.argv[-2])
+root = str(pathlib.Path({disks!r}, sys.argv[-2]))
+assert "PATHS = Paths()" in program
+exec(program.replace("PATHS = Paths()", f"PATHS = Paths({{root!r}})"))
 print(json.dumps(globals()[name](*arguments)))
 """
 
