@@ -88,7 +88,7 @@ def completes_rollout(rollout: RolloutContext, step: RolloutStep) -> bool:
         return False
     # If only this node has to go back, watching the version could not spare any other node.
     is_going_back = step.version == rollout.last_step.previous_version
-    return is_going_back or rollout.local_application.proven_version == step.version
+    return is_going_back or rollout.own_status.proven_version == step.version
 
 
 def find_awaited_node(rollout: RolloutContext) -> str | None:
@@ -123,7 +123,7 @@ def should_wait_for_start(rollout: RolloutContext) -> bool:
     """Return whether a version that was published during a stop needs `start` to name a canary."""
     if not rollout.cluster.stop.version or rollout.canary_of_start:
         return False
-    if rollout.local_application.proven_version == rollout.target.version:
+    if rollout.own_status.proven_version == rollout.target.version:
         return False
     has_verdict = rollout.last_step.state in (RolloutState.PROVEN, RolloutState.FAILED)
     return not (rollout.is_target_unchanged and has_verdict)
@@ -138,7 +138,7 @@ def begin_rollout(rollout: RolloutContext) -> RolloutStep:
         return choose_next_rollout_node(rollout)  # The version needs no trial.
     if failed_step := adopt_failure_from_before_first_rollout(rollout):
         return failed_step
-    is_installed = rollout.local_application.installed_version == rollout.target.version
+    is_installed = rollout.own_status.installed_version == rollout.target.version
     # `start` gives its canary the data only after it has seen the version installed there.
     if is_installed or rollout.active_node == rollout.canary_of_start:
         return rollout.make_new_attempt(RolloutState.ON_TRIAL, rollout.active_node)
@@ -153,7 +153,7 @@ def is_first_rollout(rollout: RolloutContext) -> bool:
 def has_target_version_served(rollout: RolloutContext) -> bool:
     """Return whether the published version has served recently enough to skip its trial."""
     version = rollout.target.version
-    local = rollout.local_application
+    local = rollout.own_status
     if local.proven_version == version:
         return True
     # A peer that is or was away may have kept its version for months, while the data has changed.

@@ -55,7 +55,7 @@ def review_omitted_azure_settings(cluster: AzureCluster, fixed: Mapping[str, Any
     deleted = find_omitted_differences(settings, deployed)
     cluster.setting_messages += describe_deleted_lines(settings, deleted)
     cluster.setting_messages += describe_leftovers(settings, deployed)
-    if release and release.application and not settings.has_application:
+    if release and release.application and not settings.has_service:
         cluster.setting_messages.append(REMOVED_SERVICE_NOTICE)
 
 

@@ -12,7 +12,7 @@ PLACEHOLDER_RANGE = "192.0.2.0/24"
 
 def needs_http_from(settings: Settings) -> bool:
     """Return whether an omitted `http_from` would open more than the status pages to everybody."""
-    is_plain = not settings.has_application and parse_ports(settings) == (Port("Tcp", HTTP_PORT),)
+    is_plain = not settings.has_service and parse_ports(settings) == (Port("Tcp", HTTP_PORT),)
     is_omitted = "http_from" not in settings.explicit_names
     return is_omitted and settings.frontend == "public" and not is_plain
 

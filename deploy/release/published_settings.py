@@ -23,6 +23,6 @@ def read_published_settings(
     if release.encrypted_webhook_url:
         values["notify"] = HIDDEN_WEBHOOK
     # Decrypting is slow. A secret whose file is missing keeps its value, so its name is enough.
-    if key_file and settings.has_application and "secrets" not in settings.explicit_names:
+    if key_file and settings.has_service and "secrets" not in settings.explicit_names:
         values["secrets"] = tuple(decrypt_secrets(release.application, key_file) or ())
     return values

@@ -74,4 +74,4 @@ def read_fixed_settings(state: StateDir) -> dict[str, Any]:
 def guess_unknown_port(settings: Settings, known: dict[str, Any]) -> dict[str, Any]:
     """Return the `cluster_port` to suggest if a service needs that setting and nothing gives it."""
     is_known = "cluster_port" in known or "cluster_port" in settings.explicit_names
-    return {"cluster_port": HTTP_PORT} if settings.has_application and not is_known else {}
+    return {"cluster_port": HTTP_PORT} if settings.has_service and not is_known else {}

@@ -74,7 +74,7 @@ lazy from deploy.operations.azure import workflows
 DOWNLOAD_TIMEOUT_SECONDS = 10
 
 
-class RunningCluster(NamedTuple):
+class RecoveredCluster(NamedTuple):
     """What the nodes of a cluster know about it."""
 
     access: NodeAccess
@@ -103,7 +103,7 @@ class RunningCluster(NamedTuple):
 
 def inspect_running_cluster(
     session: OperatorSession, destination: str, *, is_on_azure: bool
-) -> RunningCluster:
+) -> RecoveredCluster:
     """Read a cluster's newest configuration over SSH, given the [USER@]ADDRESS of any node."""
     user, _, address = destination.rpartition("@")
     entry = {"public_ip": address, "private_ip": ""}
@@ -130,7 +130,7 @@ def inspect_running_cluster(
             del answers[name]
     release, answer = max(candidates, key=lambda candidate: candidate[0].generation)
     subscription = re.search(r'"/subscriptions/([\w-]+)/', answer["nodes_info"])
-    return RunningCluster(
+    return RecoveredCluster(
         access=access,
         reachable_nodes=list(answers),
         release=release,
@@ -154,7 +154,7 @@ def choose_key(
     return str(holder["keys"][-1])
 
 
-def validate_state_dir_is_free(state: StateDir, cluster: RunningCluster) -> None:
+def validate_state_dir_is_free(state: StateDir, cluster: RecoveredCluster) -> None:
     """Raise `CommandError` if the state directory belongs to another cluster of the same name."""
     cached = load_cached_release(state.path)
     if cached and not is_same_cluster(cached, cluster.release):
@@ -171,7 +171,7 @@ def require_programs_for_site(state: StateDir, release: Release) -> None:
 
 
 def write_state_dir(
-    state: StateDir, cluster: RunningCluster, endpoints: Mapping[str, str]
+    state: StateDir, cluster: RecoveredCluster, endpoints: Mapping[str, str]
 ) -> Refusal | None:
     """Save the cluster's key, release and addresses, and return any refusal that the nodes report.
 
@@ -188,7 +188,7 @@ def write_state_dir(
 
 
 def find_displaced_release(
-    site: ReleaseSite, cluster: RunningCluster, refusal: Refusal | None
+    site: ReleaseSite, cluster: RecoveredCluster, refusal: Refusal | None
 ) -> SignedRelease | None:
     """Return the nodes' release if the site has the one that they have refused in its place."""
     current = site.read(CURRENT_RELEASE_PATH, MAX_RELEASE_BYTES) if refusal else None
@@ -203,7 +203,7 @@ def find_displaced_release(
 
 @contextmanager
 def open_refused_site(
-    state: StateDir, cluster: RunningCluster, refusal: Refusal | None
+    state: StateDir, cluster: RecoveredCluster, refusal: Refusal | None
 ) -> Iterator[ReleaseSite | None]:
     """Open the storage account or the directories that have the refused release, if any do."""
     if refusal and state.storage_url:
@@ -216,7 +216,7 @@ def open_refused_site(
 
 
 def replace_refused_release(
-    session: ClusterSession, cluster: RunningCluster, refusal: Refusal
+    session: ClusterSession, cluster: RecoveredCluster, refusal: Refusal
 ) -> None:
     """Publish the nodes' release again in place of a refused one, if this operator can do that."""
     state = StateDir(session.state_dir)
@@ -236,7 +236,7 @@ def replace_refused_release(
         announce_and_publish(session, ReleaseChange(site, previous, release, state.path), key)
 
 
-def restore_site_dir(session: OperatorSession, state: StateDir, cluster: RunningCluster) -> None:
+def restore_site_dir(session: OperatorSession, state: StateDir, cluster: RecoveredCluster) -> None:
     """Copy the current release from the operator's web server, if the site directory lacks it."""
     release = cluster.release
     if not state.site_dir.is_dir():  # The state directory may be a copy from another computer.
@@ -277,7 +277,7 @@ def restore_site_dir(session: OperatorSession, state: StateDir, cluster: Running
 
 
 def install_signing_key(
-    session: ClusterSession, cluster: RunningCluster, refusal: Refusal | None
+    session: ClusterSession, cluster: RecoveredCluster, refusal: Refusal | None
 ) -> None:
     """Make the nodes trust the operator's SSH key, publish a release that lists it, and exit."""
     key_path = session.signing_key or read_key_setting(session.state_dir)

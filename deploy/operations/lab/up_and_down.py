@@ -246,7 +246,7 @@ def apply_live_settings(existing: Lab, requested: Lab) -> Lab:
 
 def load_setup_files(settings: Settings, *, with_demo: bool) -> SetupFiles:
     """Return the files to install: the demo's, or those that the settings name."""
-    if (settings.has_application or settings.secrets) and with_demo:
+    if (settings.has_service or settings.secrets) and with_demo:
         raise CommandError(
             "--demo installs its own service, so it cannot be combined with --setup or"
             " --secrets, or with [service]."

@@ -116,7 +116,7 @@ def prepare_join(nodes_file: Path, balancer: str, config: Path | None, *, signin
         write_json(template_file, build_traffic_manager_template(plan, address))
         dns_step = DNS_STEP_MESSAGE.format(file=quote_path(template_file))
     service_step = MANUAL_SERVICE_MESSAGE
-    if settings.has_application and not has_published_application:
+    if settings.has_service and not has_published_application:
         service_step = PUBLISH_SERVICE_MESSAGE.format(
             config=quote_path(config or SETTINGS_FILE), name=settings.name
         )

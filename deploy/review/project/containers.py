@@ -34,7 +34,7 @@ CGROUPS_IN_UNIT_PATTERN = re.compile(r"""\bcgroups\s*[= ]\s*["']?(disabled|split
 REMOTE_PATTERN = re.compile(r"(ssh|tcp)://(?!localhost|127\.)")
 
 
-class ShippedFile(NamedTuple):
+class PlacedFile(NamedTuple):
     """A local file, and where a node gets it. A file in `setup` has only a name there."""
 
     path: str
@@ -92,8 +92,8 @@ def find_escaping_container(words: list[str], configuration: str) -> str | None:
 
 
 def select_files_of_service(
-    service: Service | None, files: Collection[ShippedFile]
-) -> list[ShippedFile]:
+    service: Service | None, files: Collection[PlacedFile]
+) -> list[PlacedFile]:
     """Return the system units and drop-ins that run on the active node only."""
     # Rootless containers stay inside the unit of their user's systemd instance.
     candidates = [file for file in files if "/systemd/user/" not in str(file.destination)]
@@ -106,7 +106,7 @@ def select_files_of_service(
             names.add(file.unit)
         elif "multi-user.target" in targets:
             on_every_node.add(file.unit)
-    selected: list[ShippedFile] = []
+    selected: list[PlacedFile] = []
     while added := [file for file in candidates if file.unit in names and file not in selected]:
         selected += added
         for file in added:
@@ -126,7 +126,7 @@ def refuse_escaping_containers(
     Both mappings have the local paths of the shipped configuration files as their keys.
     """
     files = [
-        ShippedFile(path, PurePosixPath(destinations[path]), content)
+        PlacedFile(path, PurePosixPath(destinations[path]), content)
         for path, content in contents.items()
     ]
     configuration = "\n".join(map(join_unit_lines, contents.values()))
