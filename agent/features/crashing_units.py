@@ -5,7 +5,6 @@ each unit that has been restarted lately. agent/version/rollout/version_trial.py
 for such a unit, unless a node remembers that it has crashed in the serving version too.
 """
 
-import json
 import logging
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
@@ -15,10 +14,9 @@ from agent.protocol.context import ClusterContext
 from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.service.diagnostics import describe_auxiliary_failure
-from agent.service.job_journal import JOURNAL_TIMEOUT_SECONDS, MAX_JOURNAL_ENTRIES
+from agent.service.job_journal import query_unit_events
 from agent.service.service_status import ServiceState, UnsteadyUnit
 from agent.util.node_warning import NodeWarning
-from agent.util.programs import run_program
 from agent.util.state_file import StateFile
 from agent.version.rollout.version_trial import (
     MAX_ERRORS_IN_A_ROW,
@@ -41,23 +39,10 @@ def read_run_results(unit: UnsteadyUnit) -> list[tuple[float, str | None]]:
 
     A run counts only if its start is logged. A journal that omits starts omits successes too.
     """
-    output = run_program(
-        "journalctl",
-        "--boot",
-        "--quiet",
-        f"--lines={MAX_JOURNAL_ENTRIES}",
-        "--output=json",
-        "--output-fields=MESSAGE_ID,INVOCATION_ID,UNIT_RESULT",
-        "_PID=1",
-        f"UNIT={unit.name}",
-        *(f"MESSAGE_ID={each}" for each in (*UNIT_START_IDS, UNIT_FAILURE_ID, UNIT_SUCCESS_ID)),
-        timeout_seconds=JOURNAL_TIMEOUT_SECONDS,
-        capture_stdout=True,
-        capture_stderr=True,
-    )
+    matches = (f"MESSAGE_ID={each}" for each in (*UNIT_START_IDS, UNIT_FAILURE_ID, UNIT_SUCCESS_ID))
     started_runs = set()
     results: dict[str, tuple[float, str | None]] = {}
-    for entry in map(json.loads, filter(None, output.split("\n"))):
+    for entry in query_unit_events(unit.name, "MESSAGE_ID,INVOCATION_ID,UNIT_RESULT", *matches):
         logged_at = int(entry["__MONOTONIC_TIMESTAMP"]) / 1e6
         run = entry.get("INVOCATION_ID")
         if logged_at < unit.service_started_at or not run:

@@ -9,7 +9,7 @@ import json
 import logging
 from collections.abc import Iterable, Sequence
 from enum import Enum, auto
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from agent.service.service_status import UnclearRun
 from agent.util.programs import run_program
@@ -72,12 +72,10 @@ def find_good_runs(runs: Iterable[UnclearRun]) -> frozenset[str]:
     return frozenset(units)
 
 
-def read_unit_log(unit_name: str) -> list[UnitLogEntry]:
-    """Return the events of a unit's latest runs in this boot, oldest first.
+def query_unit_events(unit_name: str, fields: str, *matches: str) -> list[dict[str, Any]]:
+    """Return some fields of systemd's latest entries about a unit in this boot, oldest first.
 
-    Raises:
-        OSError: journalctl failed or did not answer in time.
-        KeyError, TypeError, ValueError: Its output is malformed.
+    Raises `OSError` if journalctl fails or does not answer, and `ValueError` for malformed output.
     """
     output = run_program(
         "journalctl",
@@ -85,16 +83,24 @@ def read_unit_log(unit_name: str) -> list[UnitLogEntry]:
         "--quiet",
         f"--lines={MAX_JOURNAL_ENTRIES}",
         "--output=json",
-        "--output-fields=MESSAGE_ID,MESSAGE,INVOCATION_ID",
-        "_PID=1",  # Unlike --unit, this leaves out what the job itself has logged.
+        f"--output-fields={fields}",
+        "_PID=1",  # Unlike --unit, this leaves out what the unit itself has logged.
         f"UNIT={unit_name}",
+        *matches,
         timeout_seconds=JOURNAL_TIMEOUT_SECONDS,
         capture_stdout=True,
         capture_stderr=True,
     )
+    return [json.loads(line) for line in output.split("\n") if line]
+
+
+def read_unit_log(unit_name: str) -> list[UnitLogEntry]:
+    """Return the events of a unit's latest runs in this boot, oldest first.
+
+    Raises `OSError`, or `KeyError`, `TypeError` or `ValueError` for a malformed entry.
+    """
     entries = []
-    for line in filter(None, output.split("\n")):
-        fields = json.loads(line)
+    for fields in query_unit_events(unit_name, "MESSAGE_ID,MESSAGE,INVOCATION_ID"):
         logged_at = int(fields["__MONOTONIC_TIMESTAMP"]) / 1e6
         event = RUN_EVENT_BY_MESSAGE_ID.get(fields.get("MESSAGE_ID"))
         if event is None and CLIENT_SIGTERM_TEXT in str(fields.get("MESSAGE")):
