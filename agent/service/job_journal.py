@@ -102,7 +102,7 @@ def read_unit_log(unit_name: str) -> list[UnitLogEntry]:
     entries = []
     for fields in query_unit_events(unit_name, "MESSAGE_ID,MESSAGE,INVOCATION_ID"):
         logged_at = int(fields["__MONOTONIC_TIMESTAMP"]) / 1e6
-        event = RUN_EVENT_BY_MESSAGE_ID.get(fields.get("MESSAGE_ID"))
+        event = RUN_EVENT_BY_MESSAGE_ID.get(fields.get("MESSAGE_ID", ""))
         if event is None and CLIENT_SIGTERM_TEXT in str(fields.get("MESSAGE")):
             event = RunEvent.STOPPED
         if event is not None:

@@ -15,7 +15,7 @@ from deploy.cluster.settings import load_settings
 from deploy.operations.change.apply_release import ClusterSession, OperatorSession
 from deploy.operations.change.signing_key import resolve_signing_key
 from deploy.operations.keys.recover import (
-    RunningCluster,
+    RecoveredCluster,
     inspect_running_cluster,
     install_signing_key,
     replace_refused_release,
@@ -108,7 +108,7 @@ def recover_command(
 
 
 def build_own_endpoints(
-    cluster: RunningCluster, balancer: str, config: Path | None
+    cluster: RecoveredCluster, balancer: str, config: Path | None
 ) -> dict[str, str]:
     """Return the content of `endpoints.json` for a cluster that `azure up` did not create."""
     settings = replace(load_settings(config, {}), cluster_port=cluster.settings.cluster_port)
