@@ -71,7 +71,7 @@ def extract_release_with_lab(commit, directory):
     """Extract a release whose `lab up` uses the cached images, because tests cannot build any."""
     directory.mkdir()
     extract_commit(commit, directory)
-    for name in ("rootfs.py", "proxy.py"):
+    for name in ("rootfs.py", "proxy.py", "lab_mounts.py"):
         shutil.copy(CHECKOUT / "deploy/lab" / name, directory / "deploy/lab")
     remount_run(ROOMY_RUN_OPTIONS)
 
