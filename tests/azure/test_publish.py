@@ -11,14 +11,15 @@ def test_publish_command_uploads_only_changed_files(operator):
     expected = dict(files)
     files["bootstrap/loader.py"] = b"print('the agent before')\n"
     operator.deploy("publish").expect_success()
-    (upload,) = list_mutations(operator.azure)
-    assert upload.path.endswith("/bootstrap/loader.py")
+    uploads = list_mutations(operator.azure)
+    (path,) = {upload.path for upload in uploads}  # The agent goes up in several blocks.
+    assert path.endswith("/bootstrap/loader.py")
     assert files == expected
     again = operator.deploy("publish", "--cluster", str(operator.state))
     assert_names(again.output, 1, NAME)
     assert files == expected
     assert "/bootstrap/" not in again.output
-    assert len(list_mutations(operator.azure)) == 1
+    assert len(list_mutations(operator.azure)) == len(uploads)
 
 
 def test_publish_command_fails_if_no_cluster_is_known(operator):

@@ -60,6 +60,7 @@ def test_upgrade_writes_to_no_resource_and_can_go_back(operator, run_released, p
         text = "\n".join(
             line for line in config.read_text().split("\n") if not line.startswith("name =")
         )
+        text = text.replace("192.0.2.0/24", "Internet")  # The example's range admits no client.
     config.write_text(access + text)
     run_released(*operator.build_arguments("up", "--yes"))
     created = read_release(operator)
