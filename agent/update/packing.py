@@ -5,6 +5,8 @@ other programs from the modules in `loader.py`. Each of them is complete, so it 
 `loader.py` is broken or has been replaced by that of another release.
 """
 
+import contextlib
+import hashlib
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +14,7 @@ from pathlib import Path
 from agent.update.embedded_files import (
     AGENT_FILES,
     NODE_PROGRAMS,
+    PACKED_SOURCES,
     SYSTEMD_FILES,
     has_source,
     read_source,
@@ -72,8 +75,28 @@ def list_imported_names(source: str) -> Iterator[str]:
         yield from (f"{package}.{name}" for name in re.findall(r"\b[a-z]\w*", names))
 
 
+def identify_running_build(program: Path) -> str:
+    """Return the build ID of the file that this process runs, or "" if it has been replaced.
+
+    A rollback can restore the previous file while Python is still loading the failed one.
+    """
+    with contextlib.suppress(OSError):
+        content = program.read_bytes()
+        position = 0
+        for text in filter(can_stand_unchanged, PACKED_SOURCES.values()):
+            if (position := content.find(text.encode(), position)) < 0:
+                return ""
+        return hashlib.sha256(content).hexdigest()[:12]
+    return ""
+
+
+def can_stand_unchanged(text: str) -> bool:
+    """Return whether a raw string literal can hold a text."""
+    return TRIPLE_QUOTE not in text and text.endswith("\n")
+
+
 def quote_text(text: str) -> str:
     """Return a string literal that shows the text unchanged, if there is one."""
-    if TRIPLE_QUOTE in text or not text.endswith("\n"):
+    if not can_stand_unchanged(text):
         return ascii(text)
     return f"r{TRIPLE_QUOTE}{text}{TRIPLE_QUOTE}"

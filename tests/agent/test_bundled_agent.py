@@ -1,11 +1,13 @@
 """Tests for the agent as a single file."""
 
+import hashlib
 import json
 import subprocess
 import sys
 
 import pytest
 
+from agent.update.packing import pack_program
 from agent.update.render_files import render_node_files
 from tests.agent.support.agent_source import SOURCE, insert_after_definition
 
@@ -44,3 +46,19 @@ print(json.dumps(render_node_files(20, 8080, "http://site", ["node1"])))"""
     command = [sys.executable, "-B", "-c", code]
     output = subprocess.check_output(command, cwd=world.paths.config_dir)
     assert json.loads(output) == render_node_files(20, 8080, "http://site", ["node1"])
+
+
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_agent_notices_a_rollback_that_happens_while_it_loads(tmp_path, is_rolled_back):
+    """Otherwise the failed agent would take the restored file for its own, and keep running."""
+    restored = pack_program("agent/loader.py")
+    failed = restored.replace("\ndef record_good_trial_run(", "\n\ndef record_good_trial_run(")
+    on_disk = tmp_path / "loader.py"
+    on_disk.write_text(restored if is_rolled_back else failed)
+    ask = (
+        "import pathlib, sys; names = {'__name__': 'loader'}; exec(sys.stdin.read(), names);"
+        " print(names['identify_running_build'](pathlib.Path(sys.argv[1])))"
+    )
+    command = [sys.executable, "-c", ask, on_disk]
+    build = subprocess.check_output(command, input=failed, text=True, cwd=tmp_path).strip()
+    assert build == ("" if is_rolled_back else hashlib.sha256(failed.encode()).hexdigest()[:12])
