@@ -60,6 +60,7 @@ def test_new_shared_directory_keeps_data_and_owner_after_failover(nodes):
     assert node1.shell("ls -A /srv/active") == ""
 
 
+@pytest.mark.time_limit(300)  # It starts disk.py several times for each step of the copy.
 def test_initial_copy_of_directory_to_shared_disk_is_atomic(nodes):
     node1, node2 = nodes
     for node in nodes:
