@@ -16,6 +16,7 @@ from agent.config.installed_secrets import SECRET_NAMES_FILE
 from agent.config.release import PublishedVersion, Release
 from agent.version.download.parts import PART_BYTES
 from agent.version.install.description import (
+    BASE_NAME,
     CHECK_PROGRAM_NAME,
     DESCRIPTION_NAME,
     INSTALLER_NAME,
@@ -89,7 +90,7 @@ class Version:
         """Return the digests of the files in the setting `setup`, by name."""
         others = {SECRET_NAMES_FILE, *self.sources.values()}
         if self.has_service:
-            others.update([DESCRIPTION_NAME, INSTALLER_NAME, CHECK_PROGRAM_NAME])
+            others.update([DESCRIPTION_NAME, INSTALLER_NAME, CHECK_PROGRAM_NAME, BASE_NAME])
         return {name: digest for name, digest in self.digests.items() if name not in others}
 
     def list_sources(self) -> dict[str, str]:

@@ -17,6 +17,7 @@ from pathlib import Path
 from agent.config.installed_secrets import SECRET_NAMES_FILE
 from agent.version.install.apache import APACHE_UNIT
 from agent.version.install.description import (
+    BASE_NAME,
     CHECK_PROGRAM_NAME,
     DESCRIPTION_NAME,
     INSTALLER_NAME,
@@ -32,6 +33,7 @@ from deploy.cluster.setup_files import SetupFiles, format_checksums, read_setup_
 from deploy.release.parts import cut_into_parts
 from deploy.release.service_files import ServiceFiles
 from deploy.release.service_ports import choose_service_check, needs_port_80, uses_apache
+from deploy.release.version_base import format_version_base
 from deploy.release.version_encryption import VERSION_FILE_NAME
 from deploy.review.project.configuration_warnings import ConfigurationFiles, review_configuration
 from deploy.review.project.containers import refuse_escaping_containers
@@ -44,7 +46,7 @@ from deploy.review.project.unit_file_mistakes import validate_unit_files
 from deploy.util.files import expand_user_path, format_json
 from deploy.util.spooled_files import SpooledFiles
 
-GENERATED_NAMES = (INSTALLER_NAME, CHECK_PROGRAM_NAME, DESCRIPTION_NAME)
+GENERATED_NAMES = (INSTALLER_NAME, CHECK_PROGRAM_NAME, DESCRIPTION_NAME, BASE_NAME)
 BUILD_ID_DIGITS = 16
 
 # The stub is part of each version, so change it only together with `REVISION`.
@@ -183,11 +185,14 @@ def build_service_files(
         parts=parts,
         build_id=compute_build_id(service, operator_files, setup_parts),
         revision=REVISION,
+        keep_running=service.keep_running,
     )
-    generated = {
-        INSTALLER_NAME: INSTALLER_STUB,
-        DESCRIPTION_NAME: format_json(description._asdict()).encode(),
-    }
+    table = {key: value for key, value in description._asdict().items() if value is not None}
+    generated = {INSTALLER_NAME: INSTALLER_STUB, DESCRIPTION_NAME: format_json(table).encode()}
+    if service.keep_running is not None:
+        names = " ".join(sorted(Path(path).name for path in settings.secrets)).encode()
+        others = {**setup_files, "the list of secrets": names}
+        generated[BASE_NAME] = format_version_base(description, operator_files.contents, others)
     return SpooledFiles(generated) | operator_files.contents | setup_parts
 
 

@@ -14,6 +14,8 @@ REVISION = 1
 INSTALLER_NAME = "service-installer.py"
 CHECK_PROGRAM_NAME = "service-check.py"
 DESCRIPTION_NAME = "service.json"
+BASE_NAME = "service-base.json"
+"""With `keep_running`, two versions in which this file is equal differ only in their builds."""
 CHECK_UNIT = "service-check.service"
 DEFAULT_SILENCE_SECONDS = 15  # This is the time of three checks.
 
@@ -26,6 +28,8 @@ EXIT_EXPLAINED = 78
 PROBLEM_FILE_NAME = "setup.problem"
 # With this one, it has changed nothing, and the stub looks for a newer installer.
 EXIT_TOO_OLD = 79
+
+BUILD_TREES = ("/opt/", "/srv/", "/var/www/", "/usr/local/bin/")
 
 
 class NodeService(NamedTuple):
@@ -55,3 +59,13 @@ class NodeService(NamedTuple):
     """A digest of the operator's files and packages, by which `migrate-once` knows a build."""
     revision: int = 0
     """The oldest `REVISION` of an installer that can install this version."""
+    keep_running: Sequence[str] | None = None
+    """The units that a deploy in place leaves alone, or None if every deploy moves the service."""
+
+
+def is_build_path(path: str) -> bool:
+    """Return whether one of the operator's files is part of the build.
+
+    /var/www/html also has pages of the agent, so never treat one of these trees as a whole.
+    """
+    return path.startswith(BUILD_TREES)
