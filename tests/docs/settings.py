@@ -4,7 +4,6 @@
 """
 
 import json
-import textwrap
 from collections.abc import Iterator
 from dataclasses import Field
 from typing import Any
@@ -52,34 +51,20 @@ If you delete a line, the setting returns to its default, and the command prints
 roll back, restore the previous file and run the command again. Without any settings file,
 `publish` changes no setting.
 
-A cluster can also have a value that your file never had, for example from an option, or from a
-colleague's `azure up`. The command then changes nothing, and prints the lines that keep the cluster
-as it is. The lab instead keeps the values that you gave as options of `lab up`.
-
-Some lines are required:
-
-- A setting that only a new cluster can change must stay in the file, unless it has its default. On
-  Azure, so must `disk_gib` and `web_site`.
-- On Azure, a public cluster with a service, or with another port than 80, needs `http_from`. The
-  example range that `init` writes is refused for a new cluster.
-- `azure template` cannot read a running cluster, so it needs `image`, `http_from` and
-  `cluster_port`. After the loss of all VMs, `azure up` needs `image`.
-- A cluster with a service needs `[service]` or `setup`. To remove the service from the cluster's
-  releases, write `setup = []` instead. The nodes uninstall nothing, and run the service's units
-  until you disable them."""
+The command refuses a file that lacks a required line, or that would drop a value which the file
+never had, and prints the lines to add. To remove the service from the cluster's releases, write
+`setup = []`. The nodes uninstall nothing, and run the service's units until you disable them."""
 TEMPLATE_INTRODUCTION = f"""\
 # {GENERATED_NOTE}
 #
-# This file lists all settings of a cluster. `active-passive init` writes a short cluster.toml, into
-# which you can copy the settings that you want to change. Each value is the default, unless it is
-# marked as an example."""
+# This file shows how to write each setting, and settings.md explains them. Each value is the
+# default, unless it is marked as an example."""
 SERVICE_INTRODUCTION = """\
 # ---- Your service
 
 # This table must come after all other settings. Its values are examples, and service.md explains
 # each key.
 #[service]"""
-TEMPLATE_WIDTH = 100
 EXAMPLE_VALUES = {
     "subnet": '"/subscriptions/ID/resourceGroups/hub/providers/Microsoft.Network'
     '/virtualNetworks/hub/subnets/web"',
@@ -152,26 +137,19 @@ def render_settings() -> str:
 
 
 def render_template_entry(setting: Field[Any]) -> str:
-    """Return a setting's description as a comment, followed by its line, commented out."""
-    comment = textwrap.fill(
-        describe_setting(setting),
-        TEMPLATE_WIDTH,
-        initial_indent="# ",
-        subsequent_indent="# ",
-        break_on_hyphens=False,
-    )
+    """Return a setting's line, commented out."""
     if format_setting_value(setting.default):
         value = json.dumps(setting.default)  # For these types, JSON is also TOML.
     else:
         value = f"{EXAMPLE_VALUES[setting.name]}  # An example."
-    return f"{comment}\n#{setting.name} = {value}"
+    return f"#{setting.name} = {value}"
 
 
 def render_template() -> str:
     """Return the text of docs/cluster.toml."""
     blocks = [TEMPLATE_INTRODUCTION]
     for heading, settings in group_settings():
-        blocks += [f"# ---- {heading}", *map(render_template_entry, settings)]
+        blocks += [f"# ---- {heading}", "\n".join(map(render_template_entry, settings))]
     service_lines = [f"#{key} = {value}" for key, value in SERVICE_EXAMPLES.items()]
     blocks.append("\n".join([SERVICE_INTRODUCTION, *service_lines]))
     return "\n\n".join(blocks) + "\n"

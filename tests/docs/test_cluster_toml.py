@@ -1,4 +1,4 @@
-"""Check that docs/cluster.toml, the template that operators copy, agrees with `Settings`."""
+"""Check that docs/settings.md and the template docs/cluster.toml agree with `Settings`."""
 
 import re
 
@@ -18,12 +18,9 @@ UNCOMMENTED_TEMPLATE, SERVICE_KEYS = re.sub(r"(?m)^#(?=\w+ = )", "", TEMPLATE).s
 INTEGER_SETTINGS = [name for name, field in SETTING_FIELDS.items() if field.metadata["type"] is int]
 
 
-def find_setting_paragraph(name):
-    """Return the template's paragraph that contains a setting and its comment, or ""."""
-    for paragraph in UNCOMMENTED_TEMPLATE.split("\n\n"):
-        if re.search(f"^{name} = ", paragraph, re.MULTILINE):
-            return paragraph
-    return ""
+def find_setting_row(name):
+    """Return the row of docs/settings.md that describes a setting."""
+    return re.search(rf"(?m)^\| `{name}` \|.*", read_document("docs/settings.md"))[0]
 
 
 def test_template_lists_every_setting_with_its_default(tmp_path):
@@ -59,17 +56,17 @@ def test_unedited_template_yields_default_settings(tmp_path):
 
 
 @pytest.mark.parametrize("name", SETTING_FIELDS)
-def test_setting_comment_lists_all_allowed_values(name):
+def test_setting_row_lists_all_allowed_values(name):
     allowed = SETTING_FIELDS[name].metadata["allowed"]
     has_choices = isinstance(allowed, tuple) and allowed != ("true", "false")
     choices = allowed if has_choices else ()
-    paragraph = find_setting_paragraph(name)
-    assert [choice for choice in choices if f"`{choice}`" not in paragraph] == []
+    row = find_setting_row(name)
+    assert [choice for choice in choices if f"`{choice}`" not in row] == []
 
 
 @pytest.mark.parametrize("name", INTEGER_SETTINGS)
 def test_documented_maximum_is_highest_accepted_value(name, tmp_path):
-    maxima = re.findall(r"(?:\d|up) to (\d+)\b(?! s)", find_setting_paragraph(name))
+    maxima = re.findall(r"(?:\d|up) to (\d+)\b(?! s)", find_setting_row(name))
     # `look_seconds` must divide the period, so its maximum needs the longest one.
     period = "period_seconds = 60\n" if name == "look_seconds" else ""
     for maximum in map(int, maxima):
