@@ -112,7 +112,8 @@ def plan_command(config: Path | None, *, adopt: bool, new_disk: bool, **options:
     """Show what `azure up` would change.
 
     `azure plan` compares your settings with the resources on Azure, and changes nothing. The exit
-    code is 0 if the cluster is up to date, and 3 if changes are pending.
+    code is 3 if `azure up` would change something, and 0 if not. A difference that `azure up`
+    cannot apply, such as a new size of the disk, does not count.
     """
     target, settings = resolve_cluster_target(config, options)
     has_changes = workflows.preview_changes(
