@@ -1,7 +1,8 @@
 """Read the record of `active-passive stop` from a release.
 
-The record decides what a node advises, and how a version is rolled out during a stop. It starts and
-stops no unit: only the node's hold does that (deploy/node_programs/hold_program.py).
+The record decides what a node advises, how a version is rolled out during a stop, and how long a
+start may take. It starts and stops no unit: only the node's hold does that
+(deploy/node_programs/hold_program.py).
 """
 
 from typing import Annotated, NamedTuple
@@ -29,6 +30,8 @@ class ServiceStop(NamedTuple):
     version: Annotated[str, "version", OMIT_IF_DEFAULT] = ""
     # The node that `start` has chosen to install and try that version.
     canary: Annotated[str, "canary", OMIT_IF_DEFAULT] = ""
+    # The shared directories that had files. `start` refuses if one of them is empty.
+    filled_directories: Annotated[tuple[str, ...], "filled", OMIT_IF_DEFAULT] = ()
 
     def affects(self, name: str) -> bool:
         """Return whether `start` has yet to run before a node takes part as usual."""

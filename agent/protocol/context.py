@@ -29,7 +29,7 @@ class ClusterContext(NamedTuple):
     preferred_node: str | None = None  # The target of a switchover that is in effect.
     failback_disabled: bool = False  # The active node keeps its role regardless of the order.
     failback_cycles: int = 0  # A returning node waits for this many successful cycles.
-    stop: ServiceStop = ServiceStop()  # No election rule reads this.
+    stop: ServiceStop = ServiceStop()  # Of the election, this only affects the time for a start.
 
     # The status of this node.
     software: SoftwareStatus = SoftwareStatus()
@@ -51,9 +51,14 @@ class ClusterContext(NamedTuple):
         return tuple(name for name in self.order if name != self.node_name)
 
     @property
+    def may_migrate_data(self) -> bool:
+        """Return whether a start may be the first one with this version, or with restored data."""
+        return self.application.is_canary or self.application.is_first_start or bool(self.stop.node)
+
+    @property
     def start_timeout_seconds(self) -> float:
-        """Return how long the service may take to start, allowing a new version to migrate data."""
-        if self.application.is_canary:
+        """Return how long the service may take to start, allowing time to migrate data."""
+        if self.may_migrate_data:
             return max(self.service.start_seconds, CANARY_START_TIMEOUT_SECONDS)
         return self.service.start_seconds
 

@@ -60,6 +60,7 @@ class VersionStatus(NamedTuple):
     application_error: RolloutReason | None = None
     rollout_step: RolloutStep = RolloutStep()  # The newest step that this node knows.
     is_canary: bool = False  # This node should become active to try a new version.
+    is_first_start: bool = False  # This node is starting a new cluster's service.
     crashing_units: tuple[str, ...] = ()  # The optional units that keep exiting with an error here.
     known_crashes: tuple[str, ...] = ()  # See `Marker.known_crashes`.
 

@@ -26,6 +26,7 @@ from deploy.operations.stop_start.resume_node import StartFailure
 from deploy.operations.stop_start.start_service import (
     StartResult,
     describe_remains,
+    explain_missing_data,
     find_version_choice_of_start,
     is_stop_in_effect,
     start_service,
@@ -157,8 +158,13 @@ def describe_stop_result(session: ClusterSession, result: StopResult) -> Iterato
 
 
 @click.command("start")
+@click.option(
+    "--allow-empty",
+    is_flag=True,
+    help="Start even if a shared directory that had files at `stop` is now empty.",
+)
 @release_options
-def start_command(session: ClusterSession) -> None:
+def start_command(session: ClusterSession, *, allow_empty: bool) -> None:
     """Undo `stop`, and wait until clients are served.
 
     The service starts on the node that has the data. Once it runs, `start` undrains the nodes that
@@ -170,6 +176,10 @@ def start_command(session: ClusterSession) -> None:
     The exit code is 0 if clients are served, 1 if not, and 2 on an error.
     """
     survey = survey_nodes(session)
+    if not allow_empty and (problem := explain_missing_data(survey)):
+        raise CommandError(
+            f"Nothing was changed. {problem} To start the service anyway, add --allow-empty."
+        )
     for warning in [*survey.describe_running_restore(), *describe_interruption_of_clients(survey)]:
         session.echo(warning)
         confirm_at_terminal()

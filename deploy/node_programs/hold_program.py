@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from agent.directories.conf import read_directories_conf
+from agent.directories.content import contains_files
 from agent.directories.path_rules import MOUNT_POINT
 from agent.service.dependency_table import STARTS_PROPERTIES, WANTED_BY_PROPERTIES, list_inverses
 from agent.service.jobs import find_pulled_in_units
@@ -190,6 +191,12 @@ def list_shared_directories() -> list[str]:
     return sorted(map(str, read_directories_conf(PATHS.root).directories)) or [MOUNT_POINT]
 
 
+def is_mounted(directory: str) -> bool:
+    """Return whether a shared directory is mounted from the shared disk, and is writable."""
+    # A read-only tmpfs covers a directory whose shared copy is not mounted.
+    return os.path.ismount(directory) and not os.statvfs(directory).f_flag & os.ST_RDONLY
+
+
 def list_mount_units(units: Units) -> dict[str, str]:
     """Return the mount point of each mount unit of the service, by the unit's name."""
     return {name: unit["Where"] for name, unit in units.items() if name.endswith(".mount")}
@@ -349,8 +356,7 @@ def find_data_obstacle() -> str:
         return "disk.py is moving a directory"
     directories = list_shared_directories()
     for directory in directories:
-        # A read-only tmpfs covers a directory whose shared copy is not mounted.
-        if not os.path.ismount(directory) or os.statvfs(directory).f_flag & os.ST_RDONLY:
+        if not is_mounted(directory):
             return f"{directory} is not mounted from the shared disk, or is read-only"
     return next(describe_writers(directories), "")
 
@@ -489,6 +495,7 @@ def read_installed_hash() -> str:
 def read_report() -> dict[str, Any]:
     """Return the fields of a `NodeReport`."""
     units = show_units(list_recorded_units())
+    directories = list_shared_directories()
     return {
         "status": read_file(PATHS.status),
         "date": email.utils.formatdate(usegmt=True),
@@ -498,7 +505,8 @@ def read_report() -> dict[str, Any]:
         "recorded_units": read_record(),
         "running_units": [name for name, unit in units.items() if not unit.is_down],
         "cron_files": list_guarded_cron_files(),
-        "directories": list_shared_directories(),
+        "directories": directories,
+        "has_files": {path: contains_files(Path(path)) for path in filter(is_mounted, directories)},
         "mount_units": sorted(list_mount_units(units)),
         "installed_hash": read_installed_hash(),
     }

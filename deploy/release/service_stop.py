@@ -68,7 +68,7 @@ def end_stop(release: Release, released_nodes: Collection[str]) -> Release:
     still_held = tuple(name for name in stop.held if name not in released_nodes)
     still_drained = tuple(name for name in stop.drained if name in still_held)
     drained = [name for name in release.drained if name not in stop.drained or name in still_held]
-    rest = stop._replace(node="", drained=still_drained, held=still_held, version="", canary="")
+    rest = ServiceStop("", still_drained, still_held, stop.kept_units, stop.was_outage)
     return set_service_stop(release._replace(drained=drained), rest if still_held else None)
 
 
@@ -140,6 +140,8 @@ def describe_service_stop(stop: ServiceStop) -> str:
         state += f", version {stop.version}"
     if stop.canary:
         state += f" on {stop.canary}"
+    if stop.filled_directories:
+        state += f", files in {' '.join(stop.filled_directories)}"
     return f"{state}, `start` undrains {' '.join(stop.drained) or 'no node'}"
 
 

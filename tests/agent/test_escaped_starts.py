@@ -195,8 +195,8 @@ def test_error_says_how_to_keep_the_process_inside(case, remedy):
     assert_names(describe_escape(ESCAPING[case].path), remedy)
 
 
-def start_with_worker(open_node, step):
-    """Return a node that has just started a version, which has run systemd-run."""
+def open_with_version(open_node, step):
+    """Return a node that has installed a version. Without a `step`, its cluster is new."""
     world = open_node(me="node1", period=20, cycle_seconds=2)
     world.join_unit("web.service")
     (world.paths.config_dir / "setup.done").touch()
@@ -204,6 +204,12 @@ def start_with_worker(open_node, step):
     adopt_application(world, NEW)
     for peer in world.peers:
         world.set_peer_voting(peer, unfit=True, **({"rollout_step": step} if step else {}))
+    return world
+
+
+def start_with_worker(open_node, step):
+    """Return a node that has just started a version, which has run systemd-run."""
+    world = open_with_version(open_node, step)
 
     def escape_at_start(call):
         if call.startswith("systemctl start --no-block active.target"):
@@ -249,6 +255,15 @@ def test_unit_that_ends_within_half_a_minute_fails_nothing(open_node, step):
 def test_failback_waits_for_the_verdict_on_a_first_start(open_node):
     world = start_with_worker(open_node, None)
     assert world.read_marker_for("node2").rank.tier == Tier.STICKY
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("step", [None, PROVEN], ids=["first start", "later start"])
+def test_only_the_first_start_of_a_cluster_gets_time_to_migrate(open_node, step):
+    world = open_with_version(open_node, step)
+    world.systemd.state_after_start = "activating"
+    run_periods(world)
+    assert (world.read_status()["step_down_seconds"] > 500) == (step is None)
 
 
 @pytest.mark.slow

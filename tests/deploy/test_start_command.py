@@ -38,6 +38,57 @@ def test_standbys_are_released_only_once_the_service_runs(cluster, nodes):
     assert cluster.read_release().drained == []
 
 
+def stop_with_files(cluster, nodes):
+    nodes.has_files = {"/data": True}
+    cluster.run_checked("stop")
+
+
+@pytest.mark.parametrize("version", [OLD, NEW])
+def test_directory_that_was_emptied_is_served_only_on_request(cluster, nodes, version):
+    stop_with_files(cluster, nodes)
+    nodes.has_files = {"/data": False}
+    cluster.run_checked("stop")  # A repeated stop must not take that for the usual state.
+    nodes.publish(version)
+    before = cluster.read_release()
+    assert_names(str(cluster.run("start").exception), "/data", "node1", "--allow-empty")
+    assert nodes.held == set(NODES)
+    assert cluster.read_release() == before
+    cluster.run_checked("start", "--allow-empty")
+
+
+def test_directory_that_has_files_again_is_served(cluster, nodes):
+    stop_with_files(cluster, nodes)
+    cluster.run_checked("start")
+
+
+@pytest.mark.parametrize(("before", "is_refused"), [({}, True), ({"/data": True}, False)])
+def test_files_count_once_the_service_has_stopped(cluster, nodes, before, is_refused):
+    """A failing node has not mounted the data yet. A running service may have only a PID file."""
+
+    def hold_service(name):
+        nodes.has_files = {"/data": not before}
+        return nodes.read_report(name)
+
+    nodes.has_files = before
+    nodes.hold_service = hold_service
+    cluster.run_checked("stop")
+    nodes.has_files = {"/data": False}
+    assert bool(cluster.run("start").exception) == is_refused
+
+
+def test_data_that_is_not_mounted_is_not_started_unseen(cluster, nodes):
+    stop_with_files(cluster, nodes)
+    nodes.has_files = {}
+    assert_names(str(cluster.run("start").exception), "/data", "active-passive stop")
+
+
+def test_slow_migration_of_restored_data_is_awaited(cluster, nodes, monkeypatch):
+    nodes.start_seconds = 400
+    cluster.extra_status = lambda name: nodes.build_status(name) | {"start_seconds": 30}
+    monkeypatch.setattr(held_nodes, "POLL_SECONDS", 40)
+    cluster.run_checked("start")
+
+
 def test_correction_is_installed_and_tried_before_any_standby_is_released(cluster, nodes):
     nodes.publish(NEW)
     cluster.run_checked("start")

@@ -143,16 +143,12 @@ def create_alembic_lab(tmp_path, monkeypatch):
 
 
 def restore_dump_and_migrate(lab, query_command):
-    """Restore backup.sql by the example's steps. Return what a query shows before `start`."""
+    """Restore backup.sql by the example's steps. Return what a query shows after `start`."""
     stop, move_aside, _, start_empty_server, load_dump, start = read_blocks("Restore a backup")
-    (migrate,) = read_blocks("Migrate after a restore", RECIPES)
     node = stop_service(stop)
-    for block in (move_aside, start_empty_server, load_dump, migrate):
+    for block in (move_aside, start_empty_server, load_dump, start):
         run_block(block, node)
-    assert not succeeds(lab, node, "systemctl is-active billing")
-    result = run_script(lab, node, query_command)
-    run_block(start)
-    return result
+    return run_script(lab, lab.wait_until_active(*lab.nodes), query_command)
 
 
 def find_clear_command():
@@ -331,7 +327,7 @@ def test_migration_goes_on_after_a_tool_has_recorded_its_failure_in_mariadb(tmp_
 
         # This dump has the mark of the failure, so the restored data is not migrated unasked.
         stop, move_aside, _, start_empty_server, load_dump, start = read_blocks("Restore a backup")
-        (migrate,) = read_blocks("Migrate after a restore", RECIPES)
+        migrate = "active-passive shell NODE -- systemctl start migrate.service"
         node = stop_service(stop)
         for block in (move_aside, start_empty_server, load_dump, f"! {migrate}"):
             run_block(block, node)

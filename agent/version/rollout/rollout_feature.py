@@ -190,6 +190,9 @@ class RolloutFeature(FitnessCheck):
         with contain(ROLLOUT_TASK):
             if self.is_first_start_in_doubt(application):
                 context = context._replace(failback_disabled=True)  # It would prevent the verdict.
+            watch = self.read_first_start(application, self.state.term)
+            if watch and not watch.served_at:
+                context = context._replace(application=status._replace(is_first_start=True))
         return adjust_rank_for_version(context, self.state, is_active=bool(self.node.role))
 
     def update_version_status(self, status: VersionStatus, published_version: str) -> VersionStatus:

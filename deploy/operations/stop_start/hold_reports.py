@@ -3,7 +3,7 @@
 These commands must also work behind a jump host, where the nodes' status pages are out of reach.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from http import HTTPStatus
@@ -56,6 +56,7 @@ class HoldState(NamedTuple):
     writer: Annotated[str, "writer"] = ""  # A process that writes to the data of a stopped service.
     mount_units: Annotated[tuple[str, ...], "mount_units"] = ()  # These are part of the service.
     installed_hash: Annotated[str, "installed_hash"] = ""  # The end of the version's name.
+    has_files: Annotated[Mapping[str, bool], "has_files"] = {}  # This has each mounted directory.
 
 
 class NodeReport(NamedTuple):

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from agent.config.service_stop import ServiceStop
+from agent.config.timing import CANARY_START_TIMEOUT_SECONDS
 from deploy import CommandError
 from deploy.node_programs import hold_program
 from deploy.operations.nodes.access import NodeAccessError
@@ -121,12 +122,11 @@ def explain_lost_node(survey: NodeSurvey, nodes: Iterable[NodeView]) -> StartFai
     return None
 
 
-def wait_until_serving(
-    survey: NodeSurvey, names: list[str], extra_seconds: float = 0
-) -> StartFailure | None:
+def wait_until_serving(survey: NodeSurvey, names: list[str]) -> StartFailure | None:
     """Wait until one of the named nodes serves. Return why none does, or None if one does."""
     timeout = max(view.start_seconds or 0 for view in survey.views) + ELECTION_SLACK_SECONDS
-    timeout += 3 * survey.release.settings.look_seconds + extra_seconds
+    # The service may have to migrate the data first.
+    timeout += 3 * survey.release.settings.look_seconds + CANARY_START_TIMEOUT_SECONDS
     started_at = time.monotonic()
     deadline = started_at + timeout
     last_sound_at = started_at

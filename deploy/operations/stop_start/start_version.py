@@ -8,7 +8,6 @@ import time
 from collections.abc import Iterator
 
 from agent.config.service_stop import ServiceStop
-from agent.config.timing import CANARY_START_TIMEOUT_SECONDS
 from agent.protocol.rollout import VERSION_TRIAL_SECONDS
 from agent.util.node_warning import PUBLISH_COMMAND
 from deploy import CommandError
@@ -54,9 +53,7 @@ def start_published_version(survey: NodeSurvey, version: str) -> StartFailure | 
         return failure
     else:
         hand_data_over(survey, name, version)
-    # A new version may have to migrate the data first.
-    failure = wait_until_serving(survey, [name], CANARY_START_TIMEOUT_SECONDS)
-    return failure or wait_for_trial(survey, name, version)
+    return wait_until_serving(survey, [name]) or wait_for_trial(survey, name, version)
 
 
 def describe_interruption_of_clients(survey: NodeSurvey) -> Iterator[str]:

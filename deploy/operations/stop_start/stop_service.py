@@ -139,6 +139,8 @@ def stop_service(survey: NodeSurvey, stop: ServiceStop) -> StopResult:
         _, obstacle = wait_for_hold(survey, stop.node, started_at)
         if obstacle:
             return StopResult(stop.node, obstacle)
+    earlier_stop = stop
+    stop = record_filled_directories(earlier_stop, survey.reports[stop.node])
     survey.publish(lambda release: begin_stop(release, stop))
     others = [name for name in survey.reports if name != stop.node]
     # These nodes cannot start the service, even if they fail to download the release.
@@ -150,6 +152,10 @@ def stop_service(survey: NodeSurvey, stop: ServiceStop) -> StopResult:
         report, obstacle = wait_for_hold(survey, stop.node, started_at, explain, needs_data=True)
     except NodeAccessError as error:
         return StopResult(stop.node, str(error))
+    # The node may have mounted the data only now, or the service has removed its only file.
+    final_stop = record_filled_directories(earlier_stop, report)
+    if not obstacle and final_stop != stop:
+        survey.publish(lambda release: begin_stop(release, final_stop))
     return StopResult(
         node=stop.node,
         obstacle=obstacle,
@@ -158,6 +164,12 @@ def stop_service(survey: NodeSurvey, stop: ServiceStop) -> StopResult:
         mount_units=report.hold.mount_units,
         version_choice=survey.compare_versions(report),
     )
+
+
+def record_filled_directories(stop: ServiceStop, report: NodeReport) -> ServiceStop:
+    """Return the record with a node's directories that have files. A repeated stop forgets none."""
+    filled = {path for path, has_files in report.hold.has_files.items() if has_files}
+    return stop._replace(filled_directories=tuple(sorted(filled.union(stop.filled_directories))))
 
 
 def hold_node(survey: NodeSurvey, name: str, *, needs_data: bool) -> NodeReport:

@@ -77,6 +77,7 @@ class HeldNodes:
         self.served_before_release = None  # For how long, when the first standby was released.
         self.data_user = ""
         self.directories = ["/data"]
+        self.has_files = {}  # This has each directory that the active node has mounted.
         self.failure = None  # The node on which the published version has failed.
         self.failed_application = None  # A new publication of that version ends the failure.
         self.started_status = {}  # What the node reports on which the service has started.
@@ -282,6 +283,7 @@ class HeldNodes:
             "is_held": node.is_held,
             "recorded_units": [],
             "directories": self.directories,
+            "has_files": self.has_files if name == self.find_active_node() else {},
             "installed_hash": "" if node.installed == HALF_INSTALLED else node.installed[-8:],
         }
 
