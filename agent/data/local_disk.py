@@ -11,6 +11,7 @@ from pathlib import Path
 
 from agent.data.listed_places import HOME_CACHES, PLACES_WITHOUT_ENTRY
 from agent.data.mount_table import list_foreign_mounts, read_mount_table
+from agent.util.paths import SWITCH_WORK_NAME
 
 STATE_PARENTS = ("/var/lib/private", "/var/lib", "/var/spool")
 """Each directory in one of these holds the state of one program."""
@@ -53,11 +54,11 @@ SYSTEM_PLACES = (
 UNWALKED_PLACES = ("/usr/share", "/usr/local/lib", "/usr/local/include")
 """These have tens of thousands of files that never change. Data there needs other evidence."""
 SCRATCH_NAME_PATTERN = re.compile(
-    "".join(f"{re.escape(name)}|" for name in HOME_CACHES)
+    "".join(f"{re.escape(name)}|" for name in (*HOME_CACHES, SWITCH_WORK_NAME))
     + r"__pycache__|\.ssh|\.lesshst|\.viminfo|\.wget-hsts|\.\w+_history"
     r"|\.sudo_as_admin_successful|swap(file|\.img)|DATALOSS_WARNING_README\.txt|.*\.(pid|pyc)"
 )
-"""Matches what Python, logins and Azure's agent write wherever they happen to work."""
+"""Matches what Python, logins, deploys and Azure's agent write wherever they happen to work."""
 
 
 def list_ancestors(path: str) -> list[str]:

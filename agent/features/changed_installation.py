@@ -175,6 +175,8 @@ class ChangedInstallationFeature(PeriodicCheck):
                 blocks_takeover=True,
                 is_disruptive=True,
             )
+        if self.paths.switch_journal.exists():
+            return  # The files and their record may be of different versions.
         if edited := list_edited_files(self.paths, installed_at):
             names = ", ".join(edited[:MAX_EDITED_FILES])
             if len(edited) > MAX_EDITED_FILES:

@@ -10,9 +10,12 @@ from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
 from agent.data.failed_writes import FailedWrite, select_distinct_writes
-from agent.features.changed_installation import read_installation_time
 from agent.reporting.closed_directories import describe_closed_directories, list_confined_units
-from agent.reporting.failed_write_advice import describe_failed_write, read_failed_writes
+from agent.reporting.failed_write_advice import (
+    describe_failed_write,
+    read_failed_writes,
+    read_version_time,
+)
 from agent.reporting.node_status import ConfinementStatus
 from agent.rules.effects import CycleResult
 from agent.runtime.feature import Feature
@@ -108,7 +111,7 @@ class ConfinedWritesFeature(Feature):
     def after_cycle(self, _: CycleResult) -> Mapping[str, Any]:
         """Start a review if one is due, and return the notes about the installed version."""
         self._collect_result(0)
-        installed_at = read_installation_time(self.paths)
+        installed_at = read_version_time(self.paths)
         report = self.saved.value
         if report.installed_at != installed_at:
             report = WritesReport(installed_at or 0.0)

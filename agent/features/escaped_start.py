@@ -47,7 +47,9 @@ class EscapedStartFeature(Feature):
         if election.term != watch.term:
             return True
         if not watch.served_at:
-            return election.role == RolePhase.SERVING  # The end of the start was not recorded.
+            # Otherwise, the end of the start was not recorded.
+            is_restarting = result.context.application.is_switching
+            return election.role == RolePhase.SERVING and not is_restarting
         return not watch.suspects and read_boot_clock() > watch.served_at + LATE_SCOPE_SECONDS
 
     def list_warnings(self, _: CycleResult) -> Iterator[NodeWarning]:

@@ -63,6 +63,10 @@ class VersionStatus(NamedTuple):
     is_first_start: bool = False  # This node is starting a new cluster's service.
     crashing_units: tuple[str, ...] = ()  # The optional units that keep exiting with an error here.
     known_crashes: tuple[str, ...] = ()  # See `Marker.known_crashes`.
+    can_switch: bool = False  # The release's version could replace the installed one in place.
+    is_switching: bool = False  # It is doing so, or is being undone.
+    # A failure of these units is repaired in place, by the old version, and not by a failover.
+    excused_units: tuple[str, ...] = ()
 
 
 class LocalService(NamedTuple):

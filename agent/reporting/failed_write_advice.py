@@ -134,11 +134,22 @@ def describe_failed_write(root: Path, write: FailedWrite) -> NodeWarning:
     return NodeWarning("write_failed", write.message, remedy, unit=write.unit)
 
 
+def read_version_time(paths: Paths) -> float | None:
+    """Return when the node got its version of a `[service]`, or None if it has none installed."""
+    times = []
+    with contextlib.suppress(FileNotFoundError):
+        if (paths.config_dir / "setup/service.json").exists():
+            # A deploy in place changes only the second file, which a first boot does not write.
+            for name in ("setup.done", "setup.version"):
+                times.append((paths.config_dir / name).stat().st_mtime)
+    return max(times, default=None)
+
+
 def describe_failed_writes(paths: Paths) -> list[str]:
     """Return the warnings about the installed version as text, for `check`."""
     root = Path(paths.root)
     with contextlib.suppress(OSError, TypeError, ValueError):
-        installed_at = (paths.config_dir / "setup.done").stat().st_mtime
-        writes = read_failed_writes(root, installed_at)
+        installed_at = read_version_time(paths)
+        writes = read_failed_writes(root, installed_at) if installed_at else []
         return [str(describe_failed_write(root, write)) for write in writes]
     return []

@@ -25,7 +25,7 @@ from agent.protocol.context import ClusterContext
 from agent.protocol.local_status import AGENT_UPDATE_REASON, PendingUpdate, UpdateKind
 from agent.protocol.marker import Marker, Markers
 from agent.protocol.rank import Tier
-from agent.protocol.rollout import RolloutState
+from agent.protocol.rollout import TRIAL_STATES, RolloutState
 from agent.util.reason import Reason
 
 
@@ -186,5 +186,5 @@ def is_preferred_node(context: ClusterContext, markers: Markers) -> bool:
         return True
     # A new version of the service may be what the updated nodes need, so it gets its trial.
     rollout_state = context.application.rollout_step.state
-    has_canary = rollout_state in (RolloutState.MOVING, RolloutState.ON_TRIAL)
+    has_canary = rollout_state in TRIAL_STATES
     return context.software.has_last_good_packages and not has_canary

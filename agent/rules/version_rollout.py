@@ -13,6 +13,8 @@ the next active node can continue. docs/protocol.md lists the states. These are 
   recent one that has passed a trial on an undrained peer. Recent means the cluster's last proven
   version, or the version before it while the rollout of the newer one is incomplete. An older
   version gets a new trial, because the data may have changed since that version last ran.
+- A version that differs only in its build is tried in place, on the active node. That trial has
+  one attempt, because the version may be what has brought the node down.
 - A version that is published during a stop waits until `start` names a canary.
 - If a new cluster's first version cannot be installed on any node, no node becomes active to roll
   out a correction. See agent/version/rollout/recovery.py.
@@ -22,7 +24,8 @@ from collections.abc import Callable, Mapping
 
 from agent.protocol.context import ClusterContext
 from agent.protocol.marker import Marker, Markers
-from agent.protocol.rollout import RolloutState, RolloutStep
+from agent.protocol.rank import Tier
+from agent.protocol.rollout import SWITCH_INTERRUPTED, RolloutState, RolloutStep
 from agent.protocol.rollout_reason import (
     AwaitedNode,
     CanaryProblem,
@@ -30,8 +33,14 @@ from agent.protocol.rollout_reason import (
     RolloutReason,
     SkippedNodes,
 )
+from agent.protocol.state import RolePhase
 from agent.rules.job_wait import MAX_JOB_WAIT_SECONDS
-from agent.rules.rollout_canary import choose_canary, find_rollout_blocker, is_declining_takeover
+from agent.rules.rollout_canary import (
+    choose_canary,
+    find_rollout_blocker,
+    is_agent_update_pending,
+    is_declining_takeover,
+)
 from agent.rules.rollout_context import RolloutContext
 
 ROLLOUT_SETUP_TIMEOUT_SECONDS = 3600.0
@@ -66,6 +75,8 @@ def decide_rollout_step(rollout: RolloutContext) -> RolloutStep:
     An installation can cut a node off, for example by enabling a firewall. The next version may do
     the same, so the rollout does not go on to a node whose loss would cost the majority.
     """
+    if rollout.own_status.is_switching and not rollout.is_target_unchanged:
+        return rollout.last_step  # This node first has to have one whole version again.
     step = propose_rollout_step(rollout)
     awaited_node = find_awaited_node(rollout)
     if awaited_node is None:
@@ -134,6 +145,8 @@ def should_wait_for_start(rollout: RolloutContext) -> bool:
 
 def begin_rollout(rollout: RolloutContext) -> RolloutStep:
     """Return the first step of rolling out a version, which normally picks a node to test it."""
+    if rollout.own_status.is_switching:
+        return rollout.make_step(RolloutState.WAITING, None, "the last trial is being undone")
     if has_target_version_served(rollout):
         return choose_next_rollout_node(rollout)  # The version needs no trial.
     if failed_step := adopt_failure_from_before_first_rollout(rollout):
@@ -142,7 +155,7 @@ def begin_rollout(rollout: RolloutContext) -> RolloutStep:
     # `start` gives its canary the data only after it has seen the version installed there.
     if is_installed or rollout.active_node == rollout.canary_of_start:
         return rollout.make_new_attempt(RolloutState.ON_TRIAL, rollout.active_node)
-    return start_canary_setup(rollout)
+    return begin_switch(rollout) if may_switch_in_place(rollout) else start_canary_setup(rollout)
 
 
 def is_first_rollout(rollout: RolloutContext) -> bool:
@@ -391,6 +404,51 @@ def retry_interrupted_trial(rollout: RolloutContext, retry_state: RolloutState) 
     return rollout.make_step(retry_state, step.node, CanaryProblem.DEMOTED)
 
 
+# The state `SWITCHING`.
+
+
+def may_switch_in_place(rollout: RolloutContext) -> bool:
+    """Return whether this node can try the version itself, while a peer keeps a good one."""
+    if rollout.canary_of_start or is_agent_update_pending(rollout.cluster.software):
+        return False
+    has_fallback = any(marker.proven_version for marker in rollout.eligible_peers.values())
+    return rollout.own_status.can_switch and has_fallback
+
+
+def begin_switch(rollout: RolloutContext) -> RolloutStep:
+    """Return the step that lets this node try the version in place, or says why it can't yet."""
+    election = rollout.cycle_result.state
+    if election.role != RolePhase.SERVING or election.node_outage:
+        # The old version is failing, so it would be of no use to bring it back in place.
+        return start_canary_setup(rollout)
+    blocker = find_rollout_blocker(rollout, rollout.active_node)
+    if not rollout.cluster.software.is_proven:
+        blocker = f"an update on {rollout.active_node} is still in its trial period"
+    elif election.rank.tier >= Tier.LAST_RESORT_ACTIVE:
+        return start_canary_setup(rollout)  # This node is about to hand over.
+    if blocker:
+        return rollout.make_step(RolloutState.WAITING, None, blocker)
+    return rollout.make_new_attempt(RolloutState.SWITCHING, rollout.active_node)
+
+
+def advance_switch_step(rollout: RolloutContext) -> RolloutStep:
+    """Return the next step of a rollout while the active node tries the version in place."""
+    step = rollout.last_step
+    report = rollout.version_reports.get(step.node) if step.node else None
+    if report and report.proven_version == step.version:
+        return choose_next_rollout_node(rollout)
+    if rollout.has_term_changed:
+        return rollout.make_failed_step(step.node, SWITCH_INTERRUPTED)
+    local = rollout.own_status
+    if local.application_error:
+        return rollout.make_failed_step(step.node, local.application_error)
+    if not local.is_switching and not local.can_switch:
+        return start_canary_setup(rollout)  # This node has found that it needs the installer.
+    if rollout.blocked_seconds > ROLLOUT_SETUP_TIMEOUT_SECONDS + MAX_JOB_WAIT_SECONDS:
+        return rollout.make_failed_step(step.node, "the deploy in place did not end in time")
+    return step
+
+
 # The state `PROVEN`.
 
 
@@ -497,6 +555,7 @@ ROLLOUT_STEP_HANDLERS: Mapping[str, Callable[[RolloutContext], RolloutStep]] = {
     RolloutState.SETTING_UP: advance_setup_step,
     RolloutState.MOVING: advance_trial_step,
     RolloutState.ON_TRIAL: advance_trial_step,
+    RolloutState.SWITCHING: advance_switch_step,
     RolloutState.PROVEN: advance_proven_step,
     RolloutState.FAILED: advance_failed_step,
 }

@@ -92,6 +92,16 @@ def begin_start_watch(paths: Paths, term: int) -> None:
     save_start_watch(paths, StartWatch(term, began_at, spared_names=names, old_units=old_units))
 
 
+def reopen_start_watch(paths: Paths, term: int) -> None:
+    """Watch the restart of a deploy in place like the start of the term. Raises `OSError`."""
+    last = read_start_watch(paths, term) or StartWatch(served_at=1)
+    if last.served_at:
+        names = tuple(sorted(list_running_names(paths) - set(map(name_group, last.suspects))))
+        old_units = tuple((name, identify_unit_file(paths, name)) for name in names)
+        watch = StartWatch(term, read_boot_clock(), spared_names=names, old_units=old_units)
+        save_start_watch(paths, watch._replace(suspects=last.suspects))
+
+
 def mark_first_start(paths: Paths, term: int) -> None:
     """Record that a term's start is the first one of a new cluster."""
     if watch := read_start_watch(paths, term):

@@ -30,6 +30,7 @@ SCRIPT_STATE_FILES = """
     setup.apt setup.enabled setup.hidden setup.lines setup.others setup.scans setup.version
     secrets.names secrets.version setup.problem installer patch_trial.json planned_updates
     setup.proven setup.cron setup.cron-watch setup.cron-disabled setup.cron-version
+    switch.json switch.journal switch.work
 """
 """The scripts and setup.py keep these files in /etc/bootstrap, next to the agent's own."""
 

@@ -69,6 +69,7 @@ SYSTEMD_FILES = (
     "systemd/setup.service",
     "systemd/started@.target",
     "systemd/stop-active.service",
+    "systemd/switch.service",
     "systemd/undo.countdown.service",
     "systemd/undo.service",
     "systemd/undo.timer",

@@ -59,14 +59,17 @@ def start_unless_running(paths: Paths, unit: str) -> None:
         run_systemd_command("systemctl", "start", "--no-block", unit)
 
 
-def notify_watchdog() -> None:
-    """Reset systemd's watchdog timer, and extend the timeout of a stop job (see sd_notify(3))."""
+def notify_systemd(message: str) -> None:
+    """Send a notification about this process's unit, if systemd listens (see sd_notify(3))."""
     address = os.environ.get("NOTIFY_SOCKET")
     if not address:
         return
-    interval_usec = os.environ.get("WATCHDOG_USEC", "0")
-    message = f"WATCHDOG=1\nEXTEND_TIMEOUT_USEC={interval_usec}"
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
         sender.settimeout(0)  # The socket's queue can fill up while systemd reloads.
         # A leading "@" stands for the null byte of an abstract socket address.
         sender.sendto(message.encode(), address.replace("@", "\0", 1))
+
+
+def notify_watchdog() -> None:
+    """Reset systemd's watchdog timer, and extend the timeout of a stop job."""
+    notify_systemd(f"WATCHDOG=1\nEXTEND_TIMEOUT_USEC={os.environ.get('WATCHDOG_USEC', '0')}")

@@ -42,6 +42,7 @@ LAYERS = {
         "agent.version",
         "agent.version.download",
         "agent.version.install",
+        "agent.version.switch",
     ),
     "agent updates": ("agent.update", "agent.version.rollout"),
     "agent runtime": ("agent.runtime",),

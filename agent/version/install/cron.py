@@ -42,7 +42,8 @@ CRON_LAUNCHER = """\
 PATH=/usr/bin:/bin systemctl is-active --quiet active.target || exit 0
 if [ -z "${3-}" ]; then
     exec /usr/bin/systemd-run --quiet --collect --scope --slice=active.slice \\
-        --property=After=active-disk.service --description="Cron job $2" "$0" "$1" "$2" in-scope
+        --property=After=active-disk.service --property=After=switch-gate.service \\
+        --description="Cron job $2" "$0" "$1" "$2" in-scope
 fi
 # The cluster removes this file before it kills active.slice, so no job can slip in after the kill.
 [ -e /run/bootstrap/starts ] || exit 0

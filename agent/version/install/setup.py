@@ -5,6 +5,7 @@ setup.service runs this program as root. To see its output, run `journalctl -u s
 Usage:
     setup.py                Install the version that /etc/bootstrap/setup.sha256 lists.
     setup.py secrets        Install only that version's secrets.
+    setup.py switch         Carry out the agent's order to deploy a version in place.
     setup.py before-dpkg    apt runs these two while the setup script installs packages.
     setup.py after-dpkg
     setup.py cron before    dpkg_hook.sh runs these two, so that the cron jobs of packages pass.
@@ -47,6 +48,7 @@ from agent.version.install.snapshots import (
     save_snapshots,
     write_apt_hooks,
 )
+from agent.version.switch.switch import Switch
 
 RELEASE_SITE_URL = "@SITE@"  # agent/update/render_files.py fills this in.
 FIRST_RETRY_SECONDS = 5
@@ -188,6 +190,9 @@ def main() -> None:
             install_until_done(paths)
         case ["secrets"]:
             sys.exit(0 if try_setup_step(paths, lambda: install_secrets(paths)) else 1)
+        case ["switch"]:
+            sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+            Switch(paths, RELEASE_SITE_URL).run()
         # The setup script may run apt, and the files that dpkg then changes must not count as the
         # script's. So the tracking of changes ends before dpkg runs, and starts anew after it.
         case ["before-dpkg"]:

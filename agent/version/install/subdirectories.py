@@ -16,23 +16,37 @@ from agent.version.install.state_files import load_state_file, save_state_file
 SUBDIRECTORIES_STATE_FILE = "subdirectories.json"
 
 
+def read_created_subdirectories(root: Path) -> set[str]:
+    """Return the subdirectories that the installer has created."""
+    return set(load_state_file(root, SUBDIRECTORIES_STATE_FILE).get("created", ()))
+
+
+def select_obsolete_subdirectories(service: NodeService, unneeded: Iterable[str]) -> list[str]:
+    """Return those of the unneeded subdirectories that are not on the shared disk."""
+    shared_prefixes = tuple(f"{directory}/" for directory in service.directories)
+    return [name for name in unneeded if not f"{name}/".startswith(shared_prefixes)]
+
+
+def select_own_subdirectories(service: NodeService, added: Iterable[str]) -> set[str]:
+    """Return those of the added directories that are inside a directory in `files`."""
+    destinations = tuple(f"{directory}/" for directory in service.archives)
+    return {name for name in added if name.startswith(destinations)}
+
+
 def update_subdirectories(root: Path, service: NodeService, files: Iterable[str]) -> None:
     """Remove the installer's obsolete subdirectories, and record those that `files` will add.
 
     They are recorded before they exist, so that a power cut cannot make them look like a package's.
     """
     needed = set(list_parent_directories(files))
-    recorded = set(load_state_file(root, SUBDIRECTORIES_STATE_FILE).get("created", ()))
-    shared_prefixes = tuple(f"{directory}/" for directory in service.directories)
-    obsolete = [name for name in recorded - needed if not f"{name}/".startswith(shared_prefixes)]
+    recorded = read_created_subdirectories(root)
+    obsolete = select_obsolete_subdirectories(service, recorded - needed)
     for name in sorted(obsolete, reverse=True):  # A directory comes before its parent.
         remove_unused_directory(root / name.lstrip("/"))
 
     existing = {name for name in recorded | needed if os.path.lexists(root / name.lstrip("/"))}
-    destinations = tuple(f"{directory}/" for directory in service.archives)
-    added = {name for name in needed - existing if name.startswith(destinations)}
-    remaining = recorded & existing
-    save_state_file(root, SUBDIRECTORIES_STATE_FILE, {"created": sorted(remaining | added)})
+    created = (recorded & existing) | select_own_subdirectories(service, needed - existing)
+    save_state_file(root, SUBDIRECTORIES_STATE_FILE, {"created": sorted(created)})
 
 
 def remove_unused_directory(directory: Path) -> None:

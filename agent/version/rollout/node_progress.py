@@ -97,6 +97,11 @@ class VersionProgress(NamedTuple):
         is_trial = step.state in (RolloutState.MOVING, RolloutState.ON_TRIAL)
         return is_trial and step.node == node_name
 
+    def is_turn_to_switch(self, node_name: str) -> bool:
+        """Return whether the current rollout step tells a node to try the version in place."""
+        step = self.current_step
+        return step.state == RolloutState.SWITCHING and step.node == node_name
+
     def total_blocked_seconds(self, now_seconds: float) -> float:
         """Return how long, in total, the current step's reason has delayed the rollout."""
         reason_key = encode_rollout_reason(self.rollout_step.reason)

@@ -16,7 +16,13 @@ from agent.config.release import PublishedVersion, Release
 from agent.config.timing import HEALTH_ROUND_GAP_SECONDS
 from agent.protocol.context import ClusterContext
 from agent.protocol.local_status import VersionStatus
-from agent.protocol.rollout import NO_VERSION_INSTALLED, RolloutState, RolloutStep
+from agent.protocol.rollout import (
+    NO_VERSION_INSTALLED,
+    SWITCH_INTERRUPTED,
+    UNPROVEN_VERSION,
+    RolloutState,
+    RolloutStep,
+)
 from agent.protocol.state import STARTING_OR_SERVING
 from agent.rules.effects import CycleResult
 from agent.rules.rollout_context import RolloutContext
@@ -29,18 +35,22 @@ from agent.rules.version_rollout import (
 from agent.runtime.feature import FitnessCheck
 from agent.runtime.start_watch import (
     StartWatch,
+    complete_start_watch,
     describe_escape,
     mark_first_start,
     read_start_watch,
+    reopen_start_watch,
 )
 from agent.service.forgotten_units import find_forgotten_units
 from agent.util.background import BackgroundWorker
 from agent.util.containment import contain
 from agent.util.reason import Reason
 from agent.util.state_file import StateFile
+from agent.util.systemctl import start_unless_running
 from agent.util.systemd_queue import SYSTEMD_QUEUE
 from agent.version.rollout.election import adjust_rank_for_version, avoid_outdated_node
 from agent.version.rollout.file_list import ManifestDecrypter
+from agent.version.rollout.follow_switch import SwitchDirector
 from agent.version.rollout.node_progress import (
     VersionProgress,
     VersionStage,
@@ -76,9 +86,11 @@ from agent.version.rollout.version_trial import (
     reset_version_trial,
     should_monitor_version,
 )
+from agent.version.switch.order import SWITCH_UNIT, SwitchPhase, Verdict
 
 ROLLOUT_TASK = "application_rollout"
 SETUP_TASK = "application_setup"
+SWITCH_TASK = "application_switch"
 
 
 def get_active_term(result: CycleResult) -> int:
@@ -128,6 +140,7 @@ class RolloutFeature(FitnessCheck):
     def start_run(self) -> None:
         """Load this node's rollout progress from application.json."""
         self.saved = StateFile(self.paths.application_state, VersionProgress())
+        self.switch = SwitchDirector(self.paths)
         self.decrypter = ManifestDecrypter(self.paths, self.background, self.run_deadline)
         self.unit_scanner: BackgroundWorker[tuple[str, ...]] = self.create_worker()
         self.has_scanned_units = False
@@ -158,8 +171,8 @@ class RolloutFeature(FitnessCheck):
         version = application.version
         if version == self.state.version:
             return
-        if SYSTEMD_QUEUE.has_task(SETUP_TASK):
-            return  # That task may be about to replace the list of installed files.
+        if SYSTEMD_QUEUE.has_task(SETUP_TASK) or self.switch.order.is_open:
+            return  # Either may be about to replace the list of installed files.
         checksums = self.decrypter.decrypt(application, timeout_seconds)
         if checksums is None:
             return
@@ -178,6 +191,10 @@ class RolloutFeature(FitnessCheck):
         is failed, outdated or untested.
         """
         application = self.published_entry
+        if self.switch.order.is_open:
+            self.switch.read_report()
+            status = self.update_version_status(context.application, published_version="")
+            return self.switch.adjust_context(context._replace(application=status))
         if application is None:
             return context
         with contain(ROLLOUT_TASK):
@@ -188,7 +205,8 @@ class RolloutFeature(FitnessCheck):
         if self.state.version != application.version:
             return context  # The state is still about the previous version.
         with contain(ROLLOUT_TASK):
-            if self.is_first_start_in_doubt(application):
+            is_due_to_switch = self.state.is_turn_to_switch(self.node_name)
+            if is_due_to_switch or self.is_first_start_in_doubt(application):
                 context = context._replace(failback_disabled=True)  # It would prevent the verdict.
             watch = self.read_first_start(application, self.state.term)
             if watch and not watch.served_at:
@@ -203,7 +221,9 @@ class RolloutFeature(FitnessCheck):
             rollout_step=state.rollout_step,
             installed_version=NO_VERSION_INSTALLED,
             application_error=None,
+            excused_units=(),
         )
+        status = self.switch.update_status(status, state)
         # The active node would mistake the result of an older version or attempt for a new result.
         if state.version != published_version or not state.has_started_latest_attempt:
             return status
@@ -218,6 +238,8 @@ class RolloutFeature(FitnessCheck):
         another version, `application_due` describes the progress towards it.
         """
         self.last_result = result
+        with contain(SWITCH_TASK):
+            self.direct_switch(result)
         release = self.node.release
         if release is None or release.application is None:
             return {"application": None, "application_due": ""}
@@ -227,6 +249,7 @@ class RolloutFeature(FitnessCheck):
             self.track_version(application, timeout_seconds=0)
             if self.state.version == application.version:
                 self.advance_rollout(result, release, application)
+                self.order_trial_in_place(application, result)
         entries = self.build_status_entries(application, result)
         with contain(ROLLOUT_TASK), contextlib.suppress(OSError):  # The next cycle tries again.
             if self.should_begin_installation(application, result):
@@ -239,6 +262,10 @@ class RolloutFeature(FitnessCheck):
         """Return the entries of status.json that say how this node stands with a version."""
         state = self.state
         entries: dict[str, Any] = {"application": state.proven_version or "", "application_due": ""}
+        if self.switch.order.is_open:
+            if self.switch.has_touched_service or self.paths.switch_journal.exists():
+                entries["application"] = ""
+            return entries | {"application_due": self.switch.describe_progress()}
         with contain(ROLLOUT_TASK):
             entries["application_due"] = self.describe_progress(application, result) or ""
             if self.is_first_start_in_doubt(application):
@@ -274,6 +301,7 @@ class RolloutFeature(FitnessCheck):
             state = reset_version_trial(state)  # A crash during a pause must not count later.
 
         first_start_error = find_escape_error(self.read_first_start(application, term))
+        result = self.refresh_switch_status(result)
         step = choose_current_rollout_step(state, result, release, application, first_start_error)
         if term and step.term == term and not state.rollout_step.version:
             mark_first_start(self.paths, term)  # This node has made the cluster's first step.
@@ -281,10 +309,93 @@ class RolloutFeature(FitnessCheck):
             state = adopt_rollout_step(state, step, term, result.view.observation.now_seconds)
         state = begin_trial_if_requested(state, self.node_name)
         has_verdict = step.state in (RolloutState.PROVEN, RolloutState.FAILED)
-        if has_verdict and is_version_installed(self.paths, state):
+        if (
+            has_verdict
+            and not self.switch.order.is_open
+            and is_version_installed(self.paths, state)
+        ):
             state = accept_rollout_verdict(state)
         record_proven_version(self.paths, state)
         self.saved.commit(state)
+
+    def refresh_switch_status(self, result: CycleResult) -> CycleResult:
+        """Return a cycle's result with what has become known about a switch since its start."""
+        status = result.context.application
+        if status.is_switching:  # The order may have been closed, with a new proven version.
+            status = self.update_version_status(status, self.state.version)
+        status = self.switch.update_status(status, self.state)
+        return result._replace(context=result.context._replace(application=status))
+
+    def is_trial_in_place_wanted(self, application: PublishedVersion | None, term: int) -> bool:
+        """Return whether the current step lets this node try the published version in place."""
+        step = self.state.current_step
+        if application is None or not self.state.is_turn_to_switch(self.node_name):
+            return False
+        published = (application.version, application.publication)
+        return step.term == term and (step.version, step.publication) == published
+
+    def order_trial_in_place(self, application: PublishedVersion, result: CycleResult) -> None:
+        """Have the version staged if this node is to try it in place. Raises `OSError`."""
+        term = get_active_term(result)
+        is_new = self.switch.can_switch(self.state) and not self.switch.has_had_order(
+            self.state, term
+        )
+        if is_new and self.is_trial_in_place_wanted(application, term):
+            self.saved.commit(reset_version_trial(self.state))
+            self.switch.open_order(self.state, term)
+            self.start_switch_program()
+
+    def start_switch_program(self) -> None:
+        """Have systemd run `setup.py switch`, unless it does so already."""
+        SYSTEMD_QUEUE.submit(SWITCH_TASK, lambda: start_unless_running(self.paths, SWITCH_UNIT))
+
+    def direct_switch(self, result: CycleResult) -> None:
+        """Advance an open order for a deploy in place, or close it. Raises `OSError`."""
+        switch = self.switch
+        if not switch.order.is_open:
+            return
+        if switch.report.problem:
+            switch.order_undo(switch.report.problem)
+        term = get_active_term(result)
+        if switch.may_close(result):
+            state = reset_version_trial(self.state)
+            if switch.has_new_version:
+                attempt = switch.order.attempt
+                state = state._replace(proven_version=state.version, started_attempt=attempt)
+            self.saved.commit(state)
+            complete_start_watch(self.paths, term)
+            switch.close_order()
+            return
+        if switch.report.phase != SwitchPhase.ENDED:
+            self.start_switch_program()
+            if switch.order.verdict in (Verdict.PENDING, Verdict.PASSED):
+                self.direct_trial_in_place(result, term)
+        if switch.is_restarting and term and switch.report.phase != SwitchPhase.ENDED:
+            reopen_start_watch(self.paths, term)
+        else:
+            complete_start_watch(self.paths, term)
+
+    def direct_trial_in_place(self, result: CycleResult, term: int) -> None:
+        """Let a trial in place begin, go on or end. Raises `OSError`."""
+        switch, state = self.switch, self.state
+        step = state.rollout_step
+        is_committed = is_step_committed(step, result.context, result.view.markers)
+        is_wanted = self.is_trial_in_place_wanted(self.published_entry, term)
+        if switch.order.verdict == Verdict.PASSED and step.last_proven_version == state.version:
+            if is_committed:
+                switch.change_order(verdict=Verdict.KEEP)
+        elif term != switch.order.term:
+            switch.order_undo(SWITCH_INTERRUPTED)
+        elif not is_wanted or not switch.has_had_order(state, term):
+            switch.order_undo("the rollout has gone on without it")
+        elif switch.report.phase == SwitchPhase.SERVING:
+            trial = state._replace(proven_version=UNPROVEN_VERSION)
+            trial = evaluate_version_trial(trial, result, self.health_warmup_seconds)
+            trial = self.reject_escaped_start(trial, term)
+            switch.judge_trial(trial, result)
+            self.saved.commit(trial.without_failure()._replace(proven_version=state.proven_version))
+        elif is_committed:  # Otherwise the next active node might try the version again.
+            switch.permit_restart()
 
     @property
     def health_warmup_seconds(self) -> float:
@@ -385,7 +496,13 @@ class RolloutFeature(FitnessCheck):
 
         The attempt is saved before setup.py starts, so that the node resumes it after a crash.
         """
-        if SYSTEMD_QUEUE.has_task(SETUP_TASK):
+        if SYSTEMD_QUEUE.has_task(SETUP_TASK) or self.switch.order.is_open:
+            return
+        may_switch = self.state.current_step.state == RolloutState.PROVEN
+        may_switch = may_switch and not self.switch.has_had_order(self.state, term=0)
+        if may_switch and self.may_begin_attempt(result) and self.switch.can_switch(self.state):
+            self.switch.open_order(self.state, term=0)
+            self.start_switch_program()
             return
         is_new_attempt = self.may_begin_attempt(result) or self.may_replace_first_version(result)
         if is_new_attempt:
