@@ -109,8 +109,10 @@ make_environment() {
         "$base_python" -m venv --clear .venv
     fi
     # Python runs this line at every start, so a later `sudo .venv/bin/python -m deploy` leaves no root-owned bytecode.
+    # The owner's own commands do write it, and then start more than a second sooner.
     site_packages=$("$python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
-    echo 'import sys; sys.dont_write_bytecode = True' >"$site_packages/no-byte-code.pth"
+    echo 'import os, sys; sys.dont_write_bytecode |= os.geteuid() != os.stat(sys.prefix).st_uid' \
+        >"$site_packages/no-byte-code.pth"
     case $1 in
         lab) requirement=. ;;
         *) requirement=".[$1]" ;; # `test` and `test-all` are extras in pyproject.toml.

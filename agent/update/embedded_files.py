@@ -4,6 +4,7 @@ The keys are file names, with the prefix `systemd/` for units. On a node, the te
 packed program, and elsewhere from the checkout.
 """
 
+import functools
 import importlib
 from pathlib import Path
 
@@ -79,9 +80,15 @@ PACKED_SOURCES: dict[str, str] = getattr(globals().get("__loader__"), "files", {
 """The files of the packed program that contains this module. In a checkout, there are none."""
 
 
+@functools.cache
+def find_own_checkout() -> Path:
+    """Return the checkout that contains this module."""
+    return Path(__file__).resolve().parents[2]
+
+
 def get_source_path(path: str, checkout: Path | None) -> Path:
     """Return where a file is in a checkout, by default in the one that contains this module."""
-    return (checkout or Path(__file__).resolve().parents[2]) / path
+    return (checkout or find_own_checkout()) / path
 
 
 def has_source(path: str, checkout: Path | None = None) -> bool:

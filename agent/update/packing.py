@@ -8,7 +8,7 @@ other programs from the modules in `loader.py`. Each of them is complete, so it 
 import contextlib
 import hashlib
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from agent.update.embedded_files import (
@@ -38,10 +38,9 @@ def pack_program(entry_module: str, checkout: Path | None = None) -> str:
     sources always give the same text.
     """
     files = {IMPORTER_MODULE: read_source(IMPORTER_MODULE, checkout)}
-    collect_module(entry_module, checkout, files)
+    files |= collect_modules([entry_module], checkout)
     if EMBEDDED_FILES_MODULE in files:
-        for program in NODE_PROGRAMS.values():
-            collect_module(program, checkout, files)
+        files |= collect_modules(NODE_PROGRAMS.values(), checkout)
         files |= {path: read_source(path, checkout) for path in AGENT_FILES + SYSTEMD_FILES}
     entries = "".join(f"{path!r}: {quote_text(files[path])},\n" for path in sorted(files))
     return (
@@ -54,18 +53,23 @@ def pack_program(entry_module: str, checkout: Path | None = None) -> str:
     )
 
 
-def collect_module(path: str, checkout: Path | None, files: dict[str, str]) -> None:
-    """Add a module to `files`, with its packages and all modules of the project that it imports."""
-    if path in files:
-        return
-    # That module refuses to run with a node's Python.
-    files[path] = "" if path == "deploy/__init__.py" else read_source(path, checkout)
-    for name in (path.rpartition("/")[0], *list_imported_names(files[path])):
-        parts = name.replace(".", "/").split("/")
-        for stem in ("/".join(parts[: count + 1]) for count in range(len(parts))):
-            for candidate in (f"{stem}.py", f"{stem}/__init__.py"):
-                if candidate not in files and has_source(candidate, checkout):
-                    collect_module(candidate, checkout, files)
+def collect_modules(entry_modules: Iterable[str], checkout: Path | None) -> dict[str, str]:
+    """Return modules by path, with their packages and all that they import from the project."""
+    files: dict[str, str] = {}
+    known_stems: set[str] = set()
+    pending = list(entry_modules)
+    while pending:
+        path = pending.pop()
+        # That module refuses to run with a node's Python.
+        files[path] = "" if path == "deploy/__init__.py" else read_source(path, checkout)
+        for name in (path.rpartition("/")[0], *list_imported_names(files[path])):
+            stem = name.replace(".", "/")
+            while stem and stem not in known_stems:
+                known_stems.add(stem)
+                candidates = (f"{stem}.py", f"{stem}/__init__.py")
+                pending += [each for each in candidates if has_source(each, checkout)]
+                stem = stem.rpartition("/")[0]
+    return files
 
 
 def list_imported_names(source: str) -> Iterator[str]:

@@ -5,18 +5,27 @@ from dataclasses import dataclass
 from typing import Any
 
 from azure.core import MatchConditions
-from azure.core.exceptions import ResourceExistsError, ResourceModifiedError, ResourceNotFoundError
+from azure.core.exceptions import (
+    HttpResponseError,
+    ResourceExistsError,
+    ResourceModifiedError,
+    ResourceNotFoundError,
+)
 from azure.storage.blob import ContainerClient, ContentSettings, ExponentialRetry
 
 from deploy import CommandError
 from deploy.azure.client import retry_transient_errors
 from deploy.release.site_releases import SiteFile, UploadReporter, compute_md5, ignore_progress
+from deploy.release.version_encryption import EarlierCopy
 
 WEB_CONTAINER_NAME = "$web"
 """The container that a static website serves.
 
 See https://learn.microsoft.com/azure/storage/blobs/storage-blob-static-website.
 """
+
+STORAGE_SCOPE = "https://storage.azure.com/.default"
+"""The scope of a token for storage accounts, which is the same in all of Azure's clouds."""
 
 BLOB_API_VERSION = "2025-11-05"
 """The SDK defaults to its newest version, which storage accounts may not accept yet."""
@@ -102,11 +111,31 @@ class BlobSite:
             )
         upload_file(self.container, name, data, overwrite=True, progress_hook=report)
 
-    def list_checksums(self) -> dict[str, bytes]:
+    def copy(self, source: EarlierCopy, name: str) -> bool:
+        """Let Azure copy a file if it has the expected header and size, and return whether it did.
+
+        A storage account's firewall may refuse that, so no error is final. See
+        https://learn.microsoft.com/rest/api/storageservices/put-blob-from-url.
+        """
+        blob = self.container.get_blob_client(source.path)
+        try:
+            head = blob.download_blob(offset=0, length=len(source.header))
+            size = str(head.properties.content_range).rpartition("/")[2]
+            if (head.readall(), size) != (source.header, str(source.size_bytes)):
+                return False
+            token = self.container.credential.get_token(STORAGE_SCOPE).token
+            self.container.get_blob_client(name).upload_blob_from_url(
+                blob.url, overwrite=True, source_authorization=f"Bearer {token}", retry_total=0
+            )
+        except HttpResponseError:
+            return False
+        return True
+
+    def list_checksums(self, prefix: str = "bootstrap/") -> dict[str, bytes]:
         """Return the MD5 digest of each file by name, or nothing if the website is not enabled."""
         try:
             # The SDK's default format needs a newer API version than `BLOB_API_VERSION`.
-            blobs = list(self.container.list_blobs(response_format="xml"))
+            blobs = list(self.container.list_blobs(prefix, response_format="xml"))
         except ResourceNotFoundError:
             return {}
         return {blob.name: bytes(blob.content_settings.content_md5 or b"") for blob in blobs}

@@ -26,11 +26,11 @@ from azure.core.pipeline.policies import (
     UserAgentPolicy,
 )
 from azure.core.polling import LROPoller
-from azure.mgmt.compute import ComputeManagementClient
-from azure.mgmt.compute.models import Disk, VirtualMachine, VirtualMachineUpdate
 from azure.mgmt.core.policies import ARMChallengeAuthenticationPolicy
-from azure.mgmt.network import NetworkManagementClient
-from azure.mgmt.network.models import (
+lazy from azure.mgmt.compute import ComputeManagementClient
+lazy from azure.mgmt.compute.models import Disk, VirtualMachine, VirtualMachineUpdate
+lazy from azure.mgmt.network import NetworkManagementClient
+lazy from azure.mgmt.network.models import (
     LoadBalancer,
     NatGateway,
     NetworkInterface,
@@ -39,9 +39,9 @@ from azure.mgmt.network.models import (
     PublicIPAddress,
     VirtualNetwork,
 )
-from azure.mgmt.resource.resources import ResourceManagementClient
-from azure.mgmt.storage import StorageManagementClient
-from azure.mgmt.storage.models import BlobServiceProperties, StorageAccountCreateParameters
+lazy from azure.mgmt.resource.resources import ResourceManagementClient
+lazy from azure.mgmt.storage import StorageManagementClient
+lazy from azure.mgmt.storage.models import BlobServiceProperties, StorageAccountCreateParameters
 
 from deploy import PROJECT_NAME, CommandError
 from deploy.azure.error_text import format_azure_error, get_error_code
@@ -209,16 +209,33 @@ class AzureClient:
         self._group_expected_until = 0.0
         self.credential = target.create_credential()
         self.token_scope = f"{target.arm_endpoint.rstrip('/')}/.default"
-        self.resource_client = self.create_sdk_client(
-            ResourceManagementClient, api_version=API_VERSIONS["Microsoft.Resources"]
-        )
-        self.compute = self.create_sdk_client(ComputeManagementClient)
-        self.storage = self.create_sdk_client(StorageManagementClient)
-        self.network = self.create_sdk_client(NetworkManagementClient)
-        self.operations = self.bind_operations()
 
-    def bind_operations(self) -> dict[str, ResourceOperations]:
-        """Return the SDK functions that list and write each kind of resource."""
+    # Importing the SDK's clients takes a second, and `publish` needs none of them.
+
+    @cached_property
+    def resource_client(self) -> ResourceManagementClient:
+        """The SDK's client for resource groups and deployments."""
+        version = API_VERSIONS["Microsoft.Resources"]
+        return self.create_sdk_client(ResourceManagementClient, api_version=version)
+
+    @cached_property
+    def compute(self) -> ComputeManagementClient:
+        """The SDK's client for VMs and disks."""
+        return self.create_sdk_client(ComputeManagementClient)
+
+    @cached_property
+    def storage(self) -> StorageManagementClient:
+        """The SDK's client for storage accounts."""
+        return self.create_sdk_client(StorageManagementClient)
+
+    @cached_property
+    def network(self) -> NetworkManagementClient:
+        """The SDK's client for networks."""
+        return self.create_sdk_client(NetworkManagementClient)
+
+    @cached_property
+    def operations(self) -> dict[str, ResourceOperations]:
+        """The SDK functions that list and write each kind of resource."""
         bind = bind_standard_operations
         network = self.network
         disks = self.compute.disks

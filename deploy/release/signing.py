@@ -10,9 +10,11 @@ ssh-keygen(1). To verify a release by hand against a node's `allowed_signers`:
 
 import base64
 import binascii
+import functools
 import hmac
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -48,6 +50,7 @@ GENERATED_KEY_NAME = "operator_key"
 MAX_KEY_COMMENT_CHARS = 100
 MAX_OUTPUT_LINE_CHARS = 300
 OPENSSL_SALT_BYTES = 8
+MAX_REMEMBERED_BYTES = 1 << 16
 
 RECOVER_HINT = (
     "To rebuild the state directory of a running cluster, run `active-passive recover ADDRESS`"
@@ -334,23 +337,35 @@ def encrypt_text(line: str, key_file: Path) -> str:
     return base64.b64encode(encrypt_bytes(f"{line}\n".encode(), key_file)).decode()
 
 
-def encrypt_bytes(data: bytes, key_file: Path) -> bytes:
-    """Encrypt data with the cluster key, deterministically, in the format of `openssl enc`."""
+def derive_header(data: bytes, key_file: Path) -> bytes:
+    """Return how the encrypted data begins: with a salt that depends on the key and the data."""
     try:
         key = key_file.read_bytes().strip()
     except OSError as error:
         raise CommandError(
             f"Could not read the cluster key from {key_file}: {error.strerror}."
         ) from error
-    salt = hmac.digest(key, b"salt of " + data, "sha256")[:OPENSSL_SALT_BYTES]
-    result = run_openssl_enc("-e", key_file, data, "-S", salt.hex())
+    return b"Salted__" + hmac.digest(key, b"salt of " + data, "sha256")[:OPENSSL_SALT_BYTES]
+
+
+def compute_encrypted_size(size_bytes: int) -> int:
+    """Return the size of data after its encryption, which pads it to whole blocks of 16 bytes."""
+    return size_bytes - size_bytes % 16 + ENCRYPTION_OVERHEAD_BYTES
+
+
+def encrypt_bytes(data: bytes, key_file: Path) -> bytes:
+    """Encrypt data with the cluster key, deterministically, in the format of `openssl enc`."""
+    header = derive_header(data, key_file)
+    result = run_openssl_enc("-e", key_file, data, "-S", header[-OPENSSL_SALT_BYTES:].hex())
     if result.returncode:
         raise CommandError(
             f"openssl could not encrypt with the cluster key in {key_file}:"
             f" {get_last_output_line(result)}."
         )
-    header = b"Salted__" + salt  # OpenSSL 3 omits this header when it is given the salt.
-    return result.stdout if result.stdout.startswith(header) else header + result.stdout
+    # OpenSSL 3 omits the header when it is given the salt.
+    encrypted = result.stdout if result.stdout.startswith(header) else header + result.stdout
+    find_memo(key_file, encrypted, "-d").result = subprocess.CompletedProcess((), 0, data, b"")
+    return encrypted
 
 
 def decrypt_text(
@@ -400,8 +415,41 @@ def run_openssl_enc(
 ) -> subprocess.CompletedProcess[bytes]:
     """Run `openssl enc` on the data to encrypt it (direction "-e") or decrypt it ("-d").
 
-    Raise `CommandError` if openssl is missing or too old.
+    Each run spends a tenth of a second on deriving its key, so small results are remembered. Raise
+    `CommandError` if openssl is missing or too old.
     """
+    memo = find_memo(key_file, data, direction, *extra_args)
+    with memo.lock:
+        memo.result = memo.result or call_openssl(direction, key_file, data, *extra_args)
+        return memo.result
+
+
+class Memo:
+    """The result of one run of openssl, for which another thread may have to wait."""
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self.result: subprocess.CompletedProcess[bytes] | None = None
+
+
+@functools.lru_cache(maxsize=256)
+def get_shared_memo(*_inputs: object) -> Memo:
+    """Return the same memo for the same inputs."""
+    return Memo()
+
+
+def find_memo(key_file: Path, data: bytes, *args: str) -> Memo:
+    """Return the place for a result of openssl. It is not kept if the data is large."""
+    if len(data) <= MAX_REMEMBERED_BYTES:
+        with suppress(OSError):  # openssl reports an unreadable key.
+            return get_shared_memo(key_file.read_bytes(), shutil.which("openssl"), data, args)
+    return Memo()
+
+
+def call_openssl(
+    direction: str, key_file: Path, data: bytes, *extra_args: str
+) -> subprocess.CompletedProcess[bytes]:
+    """Start `openssl enc`, and wait for its result."""
     cipher_args = (
         "-aes-256-cbc",
         "-pbkdf2",

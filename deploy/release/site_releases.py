@@ -9,7 +9,8 @@ Readers therefore always find a complete release, and of two concurrent publishe
 import re
 import secrets
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from hashlib import md5, sha256
 from pathlib import Path
@@ -53,6 +54,8 @@ from deploy.release.signing import (
     write_key_file,
 )
 from deploy.release.version_encryption import (
+    EarlierCopy,
+    EncryptedVersion,
     decrypt_checksums,
     get_version_file_path,
     parse_checksums,
@@ -82,6 +85,10 @@ UPDATE_TOOL_HINT = (
 )
 MAX_SCANNED_GENERATIONS = 200
 """The most generations that a search through the site's releases looks at without a result."""
+
+PARALLEL_REQUESTS = 4
+MAX_PARALLEL_UPLOAD_BYTES = 1 << 18
+"""Larger files are sent one by one, because they would share the memory and a slow connection."""
 
 CONCURRENT_PUBLISH_MESSAGE = (
     "Another operator is publishing a release at the same time. Check the cluster with `status`,"
@@ -123,8 +130,14 @@ class ReleaseSite(Protocol):
     def write(self, name: str, data: bytes, report: UploadReporter = ignore_progress) -> None:
         """Create or overwrite a file."""
 
-    def list_checksums(self) -> Mapping[str, bytes]:
-        """Return the MD5 digest of each file by path, for detecting changes only."""
+    def copy(self, source: EarlierCopy, name: str) -> bool:
+        """Copy a file within the site if it has the expected header and size. Return whether so."""
+
+    def list_checksums(self, prefix: str = "bootstrap/") -> Mapping[str, bytes]:
+        """Return the MD5 digest of each file by path, for detecting changes only.
+
+        The `prefix` is the path of a directory or of a file.
+        """
 
 
 # ---- Fetching
@@ -374,9 +387,8 @@ def publish_release(
     first.
     """
     if before and is_already_published(before, wanted, now):
-        upload_changed_files(
-            site, SpooledFiles(files) | collect_companion_files(before, code), report
-        )
+        upload_changed_files(site, files, report)
+        upload_changed_files(site, collect_companion_files(before, code))
         return Publication(before, before)
     if before:
         validate_next_release(before.release, wanted)
@@ -477,17 +489,18 @@ def upload_release(
     `CommandError` if another operator publishes at the same time.
     """
     release = signed.release
-    # An interrupted attempt may have uploaded some of the files already.
-    site_checksums = site.list_checksums()
-    if before is None and any(map(NUMBERED_RELEASE_PATTERN.fullmatch, site_checksums)):
+    if before is None and any(map(NUMBERED_RELEASE_PATTERN.fullmatch, site.list_checksums())):
         raise CommandError(
             f"{site.location} has earlier releases, but neither the site nor this computer has the"
             f" current one. A first release would give the cluster a new ID. {RECOVER_HINT}"
         )
     agent_path = get_agent_path(release.files[AGENT_FILE_NAME].sha256)
+    signature_path = get_signature_path(release.generation)
+    previous_paths = [get_release_path(before.release.generation)] if before else []
+    # An interrupted attempt may have uploaded some of the files already.
+    site_checksums = fetch_checksums(site, [agent_path, signature_path, *previous_paths])
     if code is not None and find_outdated_files({agent_path: code}, site_checksums):
         site.write(agent_path, code)
-    signature_path = get_signature_path(release.generation)
     lacks_signature = find_outdated_files({signature_path: signed.signature}, site_checksums)
     if lacks_signature and not site.compare_and_swap(signature_path, signed.signature, None):
         raise CommandError(f"{site.location}: {CONCURRENT_PUBLISH_MESSAGE}")
@@ -502,17 +515,48 @@ def upload_changed_files(
     site: ReleaseSite, files: Mapping[str, bytes], report: UploadReporter = ignore_progress
 ) -> None:
     """Upload the files that are missing or different on the site, so a repeated call resumes."""
-    names = find_outdated_files(files, site.list_checksums()) if files else []
-    total_bytes = sum(len(files[name]) for name in names)
+    checksums = fetch_checksums(site, files)
+
+    def finish_if_quick(name: str) -> int:
+        """Return the size of a file that has yet to be uploaded, or else 0."""
+        if name in checksums and checksums[name] == compute_md5(files[name]):
+            return 0
+        if isinstance(files, EncryptedVersion):
+            # A file that is there but differs is being repaired, and must come from this computer.
+            source = None if name in checksums else files.find_earlier_copy(name)
+            if source and site.copy(source, name):
+                return 0
+        size_bytes = len(files[name])
+        if size_bytes > MAX_PARALLEL_UPLOAD_BYTES:
+            return size_bytes
+        site.write(name, files[name])
+        return 0
+
+    sizes = dict(zip(files, map_in_parallel(finish_if_quick, files), strict=True))
+    total_bytes = sum(sizes.values())
     finished_bytes = 0
 
     def report_file_progress(sent_bytes: int, _size_bytes: int) -> None:
         report(finished_bytes + sent_bytes, total_bytes)
 
-    for name in names:
+    for name in filter(sizes.get, sizes):
         report(finished_bytes, total_bytes)
         site.write(name, files[name], report_file_progress)
-        finished_bytes += len(files[name])
+        finished_bytes += sizes[name]
+
+
+def fetch_checksums(site: ReleaseSite, names: Iterable[str]) -> Mapping[str, bytes]:
+    """Return the MD5 digests of these files. The whole site has every earlier version too."""
+    prefixes = {name.rpartition("/")[0] + "/" if name.count("/") > 1 else name for name in names}
+    listings = map_in_parallel(site.list_checksums, prefixes)
+    holders = {name: listing for listing in listings for name in listing}
+    return LazyMapping(holders, lambda name: holders[name][name])
+
+
+def map_in_parallel[ResultT](task: Callable[[str], ResultT], names: Iterable[str]) -> list[ResultT]:
+    """Return the result of a task for each name. After an error, no further task begins."""
+    with ThreadPoolExecutor(PARALLEL_REQUESTS) as pool:
+        return list(pool.map(task, names))
 
 
 def erase_public_setup_files(site: ReleaseSite) -> None:
@@ -520,7 +564,7 @@ def erase_public_setup_files(site: ReleaseSite) -> None:
 
     Unlike a deletion, an empty file also reaches a web server to which the site is copied.
     """
-    checksums = site.list_checksums()
+    checksums = site.list_checksums(PUBLIC_SETUP_PREFIX)
     empty_files = {name: b"" for name in checksums if name.startswith(PUBLIC_SETUP_PREFIX)}
     for name in find_outdated_files(empty_files, checksums):
         site.write(name, b"")
@@ -642,11 +686,21 @@ class DirectorySite:
         write_atomically(self.path / name, data)
         report(len(data), len(data))
 
-    def list_checksums(self) -> Mapping[str, bytes]:
-        """Return the MD5 digest of every published file under `bootstrap/`, by relative path.
+    def copy(self, source: EarlierCopy, name: str) -> bool:
+        """Copy a file within the site if it has the expected header and size. Return whether so."""
+        path = self.path / source.path
+        if not path.is_file() or path.stat().st_size != source.size_bytes:
+            return False
+        data = path.read_bytes()
+        if is_expected := data.startswith(source.header):
+            self.write(name, data)
+        return is_expected
+
+    def list_checksums(self, prefix: str = "bootstrap/") -> Mapping[str, bytes]:
+        """Return the MD5 digest of every published file at or below `prefix`, by relative path.
 
         A file is read only when its digest is needed, because every earlier version is there too.
         """
-        files = filter(is_published_file, (self.path / "bootstrap").rglob("*"))
+        files = filter(is_published_file, [self.path / prefix, *(self.path / prefix).rglob("*")])
         names = (file.relative_to(self.path).as_posix() for file in files)
         return LazyMapping(names, lambda name: compute_md5((self.path / name).read_bytes()))

@@ -169,7 +169,8 @@ def build_service_files(
     refuse_changing_rabbitmq_name(service, mistakes.configuration.values())
     refuse_declared_places(operator_files, has_disk=bool(settings.disk_gib))
     setup_parts = SpooledFiles(setup_files)
-    parts = cut_into_parts(operator_files.contents) | cut_into_parts(setup_parts)
+    parts = cut_into_parts(operator_files.contents, operator_files.list_landmarks())
+    parts |= cut_into_parts(setup_parts)
     description = NodeService(
         packages=list(service.packages),
         units=list(service.units),

@@ -11,12 +11,20 @@ import hmac
 import json
 import re
 from base64 import b64decode, b64encode
+from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 from agent.config.release import PublishedVersion
 from deploy.cluster.secret_files import SecretFiles
 from deploy.cluster.setup_files import SetupFiles, format_checksums
-from deploy.release.signing import decrypt_text, encrypt_bytes, encrypt_text
+from deploy.release.signing import (
+    compute_encrypted_size,
+    decrypt_text,
+    derive_header,
+    encrypt_bytes,
+    encrypt_text,
+)
 from deploy.util.spooled_files import SpooledFiles
 
 VERSION_FILE_NAME = "VERSION"
@@ -47,10 +55,12 @@ def build_published_version(
     digest = compute_hmac(salt, checksums + secrets_text)[:VERSION_HASH_CHARS]
     version = f"{parse_version_label(setup)} {digest}".strip()
     encrypted_checksums = encrypt_checksums(salt, checksums, key_file)
-    encrypted_secrets = encrypt_text(secrets_text, key_file) if secrets else ""
-    is_unchanged = (
-        previous_checksums == checksums and decrypt_secrets(previous, key_file) == secrets
-    )
+    keeps_secrets = decrypt_secrets(previous, key_file) == secrets
+    if previous and keeps_secrets:
+        encrypted_secrets = previous.encrypted_secrets
+    else:
+        encrypted_secrets = encrypt_text(secrets_text, key_file) if secrets else ""
+    is_unchanged = previous_checksums == checksums and keeps_secrets
     if previous and (is_unchanged or previous.version == version):
         return previous._replace(
             encrypted_checksums=encrypted_checksums, encrypted_secrets=encrypted_secrets
@@ -122,19 +132,63 @@ def parse_version_label(setup: SetupFiles) -> str:
     return re.sub("[^!-~]+", " ", first_line)[:MAX_VERSION_LABEL_CHARS].strip()
 
 
+class EarlierCopy(NamedTuple):
+    """A file that the release site should already have, and what shows that it is the right one."""
+
+    path: str
+    header: bytes
+    size_bytes: int
+
+
+class EncryptedVersion(Mapping[str, bytes]):
+    """A version's files by release site path. Each is encrypted when it is first read."""
+
+    def __init__(
+        self,
+        setup: SetupFiles,
+        application: PublishedVersion | None,
+        key_file: Path,
+        previous: PublishedVersion | None = None,
+    ) -> None:
+        """Take the files of `application`, which has none if it is None, and follows `previous`."""
+        self._setup = SpooledFiles(setup)
+        self._key_file = key_file
+        self._previous = previous
+        self._names = {get_version_file_path(application, n): n for n in setup if application}
+        self._encrypted = SpooledFiles()
+
+    def find_earlier_copy(self, path: str) -> EarlierCopy | None:
+        """Return the previous version's file with the same content, or None if it has none."""
+        extent = self._setup.extents[self._names[path]]
+        _, checksums = decrypt_checksums(self._previous, self._key_file)
+        for name, digest in parse_checksums(checksums).items():
+            if self._previous and digest == extent.checksum:
+                source = get_version_file_path(self._previous, name)
+                header = derive_header(extent.read(), self._key_file)
+                return EarlierCopy(source, header, compute_encrypted_size(extent.size_bytes))
+        return None
+
+    def __getitem__(self, path: str) -> bytes:
+        if path not in self._encrypted:
+            data = self._setup[self._names[path]]
+            self._encrypted.add(path, [encrypt_bytes(data, self._key_file)])
+        return self._encrypted[path]
+
+    def __contains__(self, path: object) -> bool:
+        return path in self._names
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._names)
+
+    def __len__(self) -> int:
+        return len(self._names)
+
+
 def encrypt_version_files(
     setup: SetupFiles, application: PublishedVersion | None, key_file: Path
 ) -> SpooledFiles:
-    """Encrypt the version's files with the cluster key, and return them by release site path.
-
-    The result is empty if `application` is None.
-    """
-    encrypted = SpooledFiles()
-    if application:
-        for name, data in setup.items():
-            path = get_version_file_path(application, name)
-            encrypted.add(path, [encrypt_bytes(data, key_file)])
-    return encrypted
+    """Encrypt all files of a version at once, and return them by release site path."""
+    return SpooledFiles(EncryptedVersion(setup, application, key_file))
 
 
 def get_version_file_path(application: PublishedVersion, name: str) -> str:

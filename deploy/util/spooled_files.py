@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from hashlib import sha256
+from itertools import pairwise
 from tempfile import SpooledTemporaryFile, gettempdir
 from threading import Lock
 
@@ -43,10 +44,10 @@ class Extent:
         """The SHA-256 checksum, which `azure up` needs for each node and each draft release."""
         return sha256(self.read()).hexdigest()
 
-    def split(self, size_bytes: int) -> Iterator[Extent]:
-        """Yield consecutive ranges of at most this size."""
-        for offset in range(0, self.size_bytes, size_bytes):
-            yield Extent(self.spool, self.start + offset, min(size_bytes, self.size_bytes - offset))
+    def split(self, offsets: Iterable[int]) -> Iterator[Extent]:
+        """Yield the ranges before, between and behind these offsets."""
+        for start, end in pairwise([0, *offsets, self.size_bytes]):
+            yield Extent(self.spool, self.start + start, end - start)
 
 
 class SpooledFiles(Mapping[str, bytes]):

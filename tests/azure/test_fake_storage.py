@@ -8,6 +8,8 @@ import requests
 from azure.core.credentials import AccessToken
 from azure.storage.blob import ContainerClient
 
+from deploy.azure.blob_site import BlobSite
+from deploy.release.version_encryption import EarlierCopy
 from tests.azure.support.block_rules import assert_follows_block_rules
 from tests.azure.support.fake_azure.blobs import STORAGE_TOKEN
 from tests.azure.support.helpers import IMMUTABLE_SETTINGS
@@ -48,14 +50,28 @@ def test_conditional_upload_returns_azure_status_and_error_code(
 
 
 def test_block_uploads_follow_the_rules_of_azure(standing):
+    assert_follows_block_rules(open_container(standing))
+
+
+def test_file_is_copied_within_the_account_only_if_it_is_the_expected_one(standing):
+    site = BlobSite(open_container(standing), "the site")
+    site.write("old/part", b"header, and more")
+    source = EarlierCopy("old/part", b"header", 16)
+    for wrong in ({"path": "old/none"}, {"header": b"leader"}, {"size_bytes": 32}):
+        assert not site.copy(source._replace(**wrong), "new/part")
+    assert site.list_checksums("new/") == {}
+    assert site.copy(source, "new/part")
+    assert site.read("new/part", 16).data == b"header, and more"
+
+
+def open_container(standing):
     token = AccessToken(STORAGE_TOKEN, int(time.time()) + 3600)
-    container = ContainerClient(
+    return ContainerClient(
         f"{standing.azure.url}/blob/{IMMUTABLE_SETTINGS.storage_account}",
         "$web",
         credential=SimpleNamespace(get_token=lambda *_, **__: token),
         connection_verify=str(standing.certificate),
     )
-    assert_follows_block_rules(container)
 
 
 def upload_blob(operator, name, headers):

@@ -44,4 +44,5 @@ def start_fork_server(source, *, with_azure):
     module = "deploy.operations.azure.workflows"
     if Path(source, "deploy/operations/azure.py").exists():  # Releases up to 0.17.0 have this file.
         module = "deploy.operations.azure"
-    return ForkServer(source, [module] if with_azure else [])
+    sdk = [f"azure.mgmt.{name}" for name in ("compute", "network", "resource.resources", "storage")]
+    return ForkServer(source, [module, *sdk] if with_azure else [])

@@ -138,7 +138,7 @@ def download_file(paths: SetupPaths, site_url: str, name: str, sha256: str) -> N
 
 def validate_room_for_parts(paths: SetupPaths, names: Collection[str]) -> None:
     """Raise `SetupError` if the node cannot hold the parts of a version and their working copy."""
-    # The list of a version's files has no sizes, but all parts except a file's last one are full.
+    # The list of a version's files has no sizes, but most parts are nearly full.
     part_names = list(filter(is_part, names))
     if not part_names:
         return

@@ -89,6 +89,17 @@ def read_unit_accounts(version: Version) -> dict[str, UnitAccount]:
     return accounts
 
 
+def have_same_units(old: Version, new: Version) -> bool:
+    """Return whether no unit can have another user. This downloads none of their files."""
+
+    def describe(version: Version) -> object:
+        sources = version.list_sources()
+        digests = {path: sources[path] for path in filter(UNIT_FILE_PATTERN.fullmatch, sources)}
+        return digests, version.table["units"], version.table["directories"]
+
+    return describe(old) == describe(new)
+
+
 def list_user_changes(
     old: Mapping[str, UnitAccount], new: Mapping[str, UnitAccount]
 ) -> Iterator[tuple[UnitAccount, UnitAccount]]:
@@ -158,7 +169,7 @@ def refuse_one_way_ownership(old: Version, new: Version, data: SharedData) -> No
 
     The old version could then not serve again after the new one has failed its trial.
     """
-    if not old.table:
+    if not old.table or have_same_units(old, new):
         return
     changes = list_user_changes(read_unit_accounts(old), read_unit_accounts(new))
     for (before, after), (name, mounted) in product(changes, sorted(data.directories.items())):
@@ -188,7 +199,7 @@ def refuse_lost_access(
         for name, mounted in data.directories.items()
         if name in new.table["directories"] and (mounted or assumes_ownership)
     }
-    if not old.table or not directories:
+    if not old.table or not directories or have_same_units(old, new):
         return
     accounts = read_unit_accounts(new)
     changes = list(list_user_changes(read_unit_accounts(old), accounts))

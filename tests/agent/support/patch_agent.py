@@ -2,14 +2,13 @@
 
 import importlib
 
-from agent.update.packing import collect_module
+from agent.update.packing import collect_modules
 from tests.support.agent_modules import AgentModules
 
 
 def import_agent_modules():
     """Return the globals of agent/loader.py and of all modules that it imports, by path."""
-    files = {}
-    collect_module("agent/loader.py", None, files)
+    files = collect_modules(["agent/loader.py"], None)
     stems = {path: path.removesuffix(".py").removesuffix("/__init__") for path in files}
     return {
         path: vars(importlib.import_module(stem.replace("/", "."))) for path, stem in stems.items()

@@ -8,7 +8,7 @@ import re
 import time
 import uuid
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from urllib.parse import unquote
 from xml.sax.saxutils import escape
 
@@ -88,14 +88,18 @@ def handle_blob_request(accounts, request, is_allowed, *, inside):
         )
     files = account.containers[container]
     if request.method == "GET" and request.query.get("comp") == "list":
-        listing = render_blob_list(account, container, files)
+        prefix = request.query.get("prefix", "")
+        selected = {name: data for name, data in files.items() if name.startswith(prefix)}
+        listing = render_blob_list(account, container, selected)
         return Response(200, listing, {"Content-Type": "application/xml"})
     return handle_file_request(account, files, "/".join(rest).rstrip("."), request)
 
 
 def handle_file_request(account, files, file, request):
-    """Handle Put Blob, Put Block, Put Block List and Get Blob."""
+    """Handle Put Blob, Put Blob From URL, Put Block, Put Block List and Get Blob."""
     operation = (request.method, request.query.get("comp"))
+    if operation == ("PUT", None) and "x-ms-copy-source" in request.headers:
+        return put_blob_from_url(account, files, file, request)
     if operation == ("PUT", "block"):
         return put_block(account.blocks.setdefault(file, {}), request)
     if operation == ("PUT", "blocklist"):
@@ -105,6 +109,19 @@ def handle_file_request(account, files, file, request):
     if operation == ("GET", None) and file:
         return get_blob(files.get(file), compute_etag(account, files, file), request)
     raise AzureError(400, "UnsupportedOperation", f"{request.method} {request.path}")
+
+
+def put_blob_from_url(account, files, file, request):
+    """Handle https://learn.microsoft.com/rest/api/storageservices/put-blob-from-url.
+
+    The service reads the source as a client would, so it needs a token and a way in.
+    """
+    source = unquote(request.headers["x-ms-copy-source"]).partition(f"/{account.name}/$web/")[2]
+    has_token = request.headers.get("x-ms-copy-source-authorization") == f"Bearer {STORAGE_TOKEN}"
+    if not (has_token and account.is_public and source in files):
+        return build_storage_error(403, "CannotVerifyCopySource", FROM_OUTSIDE)
+    headers = {"x-ms-blob-content-type": account.kinds.get(source, ""), **request.headers}
+    return commit_blob(account, files, file, files[source], replace(request, headers=headers))
 
 
 def commit_blob(account, files, file, data, request):
