@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from difflib import get_close_matches
 from pathlib import PurePosixPath
 from urllib.parse import urlsplit
 
@@ -33,12 +34,27 @@ def review_service(service: Service | None, balancer_addresses: Iterable[str]) -
             " standby from taking over. Use a VM size that is not burstable, and test a failover"
             " with `active-passive drill`: see docs/measurements.md#large-services."
         )
+    yield from review_kept_units(service)
     for address in dict.fromkeys(balancer_addresses):
         if address and is_check_sent_to(service.check, address):
             yield (
                 f"warning: {service.config.locate('check')}: `check` goes to {address}, the"
                 " address for the cluster's clients. It leads to a node only after that node has"
                 " passed its check, so the service would never become ready. Use localhost instead."
+            )
+
+
+def review_kept_units(service: Service) -> Iterator[str]:
+    """Yield a warning for each name in `keep_running` that looks like a misspelled listed unit."""
+    listed = {unit.rpartition(".")[0] for unit in service.units}
+    kept = [unit.rpartition(".")[0] for unit in service.keep_running or ()]
+    for name in kept:
+        similar = get_close_matches(name, sorted(listed.difference(kept)), 1, cutoff=0.8)
+        if similar and listed.isdisjoint((name, name.partition("@")[0])):
+            yield (
+                f"warning: {service.config.locate('keep_running', name)}: `keep_running` has"
+                f" {name}, which is not in `units`. Did you mean {similar[0]}? As it is, each"
+                f" deploy restarts {similar[0]}."
             )
 
 

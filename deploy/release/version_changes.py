@@ -34,7 +34,10 @@ from deploy.release.version_encryption import (
     parse_checksums,
 )
 
-SERVICE_KEYS = ("packages", "units", "directories", "local_directories", "check", "silence_seconds")
+SERVICE_KEYS = (
+    *("packages", "units", "keep_running", "directories", "local_directories"),
+    *("check", "silence_seconds"),
+)
 MAX_LISTED_FILES = 20
 """A directory with more changes than this is named as a whole."""
 
@@ -162,7 +165,8 @@ def describe_versions(old: Version, new: Version, service: Service | None) -> It
         yield "The changed files cannot be listed, because the site lacks the published version."
         return
     for key in SERVICE_KEYS:
-        before, after = (version.table.get(key, []) for version in (old, new))
+        default: object = None if key == "keep_running" else []
+        before, after = (version.table.get(key, default) for version in (old, new))
         if old.has_service and new.has_service and before != after:
             yield f"[service] {key}: {format_value(before)} -> {format_value(after)}"
     if old.has_service != new.has_service:
@@ -177,7 +181,7 @@ def format_value(value: object) -> str:
     """Return a value of `[service]` as in cluster.toml, or describe the default check."""
     if isinstance(value, str) and value.startswith(LISTEN_PREFIX):
         return f"whether port {value.removeprefix(LISTEN_PREFIX)} is open"
-    return json.dumps(value, ensure_ascii=False)
+    return "not set" if value is None else json.dumps(value, ensure_ascii=False)
 
 
 def describe_sources(old: Version, new: Version, files: Mapping[str, str]) -> Iterator[str]:

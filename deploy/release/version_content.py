@@ -4,7 +4,8 @@ A node downloads these files into one directory, and runs the first of them. The
 
 - The files of the setting `setup`, of which the first is the operator's setup script.
 - With a `[service]` table, two generated files: the table as JSON, and a stub that runs first. It
-  starts the agent's installer, which calls the setup script.
+  starts the agent's installer, which calls the setup script. With `keep_running`, a third file
+  lists the version's base.
 - With that table, also the unit files and the `files` that it names. A large file travels in parts.
 - With the setting `secrets`, a list of their names. The secrets themselves are in the release.
 """
@@ -191,9 +192,9 @@ def build_service_files(
     table = {key: value for key, value in description._asdict().items() if value is not None}
     generated = {INSTALLER_NAME: INSTALLER_STUB, DESCRIPTION_NAME: format_json(table).encode()}
     if service.keep_running is not None:
-        names = " ".join(sorted(Path(path).name for path in settings.secrets)).encode()
-        others = {**setup_files, "the list of secrets": names}
-        generated[BASE_NAME] = format_version_base(description, operator_files.contents, others)
+        generated[BASE_NAME] = format_version_base(
+            description, operator_files, setup_files, settings.secrets
+        )
     return SpooledFiles(generated) | operator_files.contents | setup_parts
 
 

@@ -1,6 +1,9 @@
 """Lets the operator's own units write only to the places that cluster.toml lists.
 
 A write elsewhere then fails, instead of being confirmed and staying behind in the next move.
+
+A deploy in place does not run this. So deploy/release/base_units.py must know all that is read here
+from the build, and from the ordinary lines of a unit.
 """
 
 import os

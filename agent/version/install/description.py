@@ -15,7 +15,8 @@ INSTALLER_NAME = "service-installer.py"
 CHECK_PROGRAM_NAME = "service-check.py"
 DESCRIPTION_NAME = "service.json"
 BASE_NAME = "service-base.json"
-"""With `keep_running`, two versions in which this file is equal differ only in their builds."""
+"""With `keep_running`, two versions differ only in their builds if this file is equal, and if the
+secrets in its list "secrets" have the same values."""
 CHECK_UNIT = "service-check.service"
 DEFAULT_SILENCE_SECONDS = 15  # This is the time of three checks.
 

@@ -39,6 +39,7 @@ from agent.version.install.description import (
     PROBLEM_FILE_NAME,
     REVISION,
     NodeService,
+    is_build_path,
 )
 from agent.version.install.kept_programs import CHECK_LAUNCHER, keep_programs
 from agent.version.install.links import install_links, uninstall_links
@@ -120,6 +121,11 @@ def replace_operator_files(root: Path, service: NodeService, contents: OperatorF
     drop_ins = map(get_drop_in_path, service.units)
     uninstall_all_files_except(root, {*contents, *drop_ins, *CHECK_PATHS})
     update_subdirectories(root, service, contents)
+    install_files_and_links(root, contents)
+
+
+def install_files_and_links(root: Path, contents: OperatorFiles) -> None:
+    """Install some of the operator's files and links, beside those that the node has."""
     files = {name: file for name, file in contents.items() if not isinstance(file, Link)}
     install_files(root, files)
     install_links(root, {name: link for name, link in contents.items() if isinstance(link, Link)})
@@ -156,14 +162,17 @@ def complete_accounts_and_directories(service: NodeService, units: ServiceUnits)
         raise load_error
 
 
-def run_operator_script(name: str) -> None:
+def run_operator_script(service: NodeService) -> None:
     """Run the operator's setup script without a time limit, and record the users that it adds."""
+    name = service.script
     try:
         with record_new_accounts(ROOT):
             # The shell explains why a script cannot be started, and gives that the usual exit code.
             run_program("/bin/sh", "-c", '"./$1"', "sh", name, timeout_seconds=None)
     except ProgramError as error:
         message = f"{name} failed (exit code {error.exit_code})"
+        if service.keep_running is not None:
+            message += "; with `keep_running`, it runs before the build is installed"
         raise RefusalError("setup_script_failed", message) from None
 
 
@@ -190,12 +199,20 @@ def configure_service(
     Returns the systemd units of the service. Raises `RefusalError` if the result shows a mistake in
     cluster.toml, such as a unit that does not exist.
     """
-    replace_operator_files(ROOT, service, operator_files)
+    build: OperatorFiles = {}
+    if service.script and service.keep_running is not None:
+        # A deploy in place does not run the script, so its results must not depend on the build.
+        build = {path: file for path, file in operator_files.items() if is_build_path(path)}
+    others = {path: file for path, file in operator_files.items() if path not in build}
+    replace_operator_files(ROOT, service, others)
     with list_shipped_services(service.units, operator_files):
         if service.script:
             prepare_for_setup_script(service)
             create_placeholder_directories(placeholders, service.directories)
-            run_operator_script(service.script)
+            run_operator_script(service)
+    if build:
+        update_subdirectories(ROOT, service, operator_files)
+        install_files_and_links(ROOT, build)
     validate_versioned_paths(ROOT, operator_files)  # Such as /etc/postgresql/16, if 17 is there.
     units = load_service_units(service.units)
     complete_accounts_and_directories(service, units)

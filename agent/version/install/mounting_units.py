@@ -1,12 +1,13 @@
 """Recognizes a unit whose purpose includes mounting something, such as a share or a container.
 
-A confined unit has its own mount table, so the rest of the node would not see such a mount.
+A confined unit has its own mount table, so the rest of the node would not see such a mount. The
+`active-passive` command imports this module too, so it must work on Windows.
 """
 
 import contextlib
-import os
+import posixpath
 import re
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
 from agent.version.install.units import UnitProperties
@@ -31,14 +32,19 @@ OWN_PROGRAM_DIRECTORIES = ("/usr/local/bin", "/usr/local/sbin")
 MAX_SCRIPT_BYTES = 1 << 20
 
 
-def read_shell_script(path: Path) -> str:
+def decode_shell_script(path: str, content: bytes) -> str:
     """Return the lines of a shell script without its comments, or "" for any other file."""
+    if path.endswith(".sh") or SHELL_SCRIPT_PATTERN.match(content):
+        return re.sub(r"(?m)(^|\s)#.*", "", content.decode(errors="surrogateescape"))
+    return ""
+
+
+def read_shell_script(path: str) -> str:
+    """Return the same for a path on this node."""
     with contextlib.suppress(OSError):
-        if path.is_file():
-            with path.open("rb") as file:
-                content = file.read(MAX_SCRIPT_BYTES)
-            if path.suffix == ".sh" or SHELL_SCRIPT_PATTERN.match(content):
-                return re.sub(r"(?m)(^|\s)#.*", "", os.fsdecode(content))
+        if Path(path).is_file():
+            with Path(path).open("rb") as file:
+                return decode_shell_script(path, file.read(MAX_SCRIPT_BYTES))
     return ""
 
 
@@ -46,25 +52,33 @@ def list_named_paths(text: str, directories: Collection[str]) -> set[str]:
     """Return the paths that the words of a command may stand for, in any of the directories."""
     words = set(PATH_WORD_PATTERN.findall(text))
     words |= {word.rpartition("/")[2] for word in words}  # A variable may precede the slash.
-    return {os.path.normpath(Path(directory, word)) for directory in directories for word in words}
+    paths = (posixpath.join(directory, word) for directory in directories for word in words)
+    return set(map(posixpath.normpath, paths))
 
 
-def does_unit_mount(unit: UnitProperties, shipped: Collection[str]) -> bool:
-    """Return whether a unit's start commands, or the shell scripts that they lead to, mount.
+def iter_command_texts(
+    commands: str, directory: str, shipped: Collection[str], read_script: Callable[[str], str]
+) -> Iterator[str]:
+    """Yield commands that run in a directory, and the shell scripts that they lead to.
 
     Beyond the commands' own paths, only the `shipped` ones are read, because a script may name a
     network share that hangs.
     """
-    text = "\n".join(unit.get(key, "") for key in START_COMMAND_PROPERTIES)
-    commands = "\n".join(re.findall(r"argv\[\]=(.*?) ; ignore_errors=", text, re.DOTALL))
-    directories = (unit.get("WorkingDirectory", "").lstrip("!-") or "/", *OWN_PROGRAM_DIRECTORIES)
+    directories = (directory or "/", *OWN_PROGRAM_DIRECTORIES)
     seen = {word for word in PATH_WORD_PATTERN.findall(commands) if word.startswith("/")}
-    pending = [("/", commands), *((path, read_shell_script(Path(path))) for path in seen)]
+    pending = [("/", commands), *((path, read_script(path)) for path in seen)]
     while pending:
         origin, text = pending.pop()
-        if MOUNT_COMMAND_PATTERN.search(text):
-            return True
-        named = list_named_paths(text, (*directories, str(Path(origin).parent))) - seen
+        yield text
+        named = list_named_paths(text, (*directories, posixpath.dirname(origin))) - seen
         seen |= named
-        pending += [(path, read_shell_script(Path(path))) for path in named if path in shipped]
-    return False
+        pending += [(path, read_script(path)) for path in named if path in shipped]
+
+
+def does_unit_mount(unit: UnitProperties, shipped: Collection[str]) -> bool:
+    """Return whether a unit's start commands, or the shell scripts that they lead to, mount."""
+    text = "\n".join(unit.get(key, "") for key in START_COMMAND_PROPERTIES)
+    commands = "\n".join(re.findall(r"argv\[\]=(.*?) ; ignore_errors=", text, re.DOTALL))
+    directory = unit.get("WorkingDirectory", "").lstrip("!-")
+    texts = iter_command_texts(commands, directory, shipped, read_shell_script)
+    return any(map(MOUNT_COMMAND_PATTERN.search, texts))

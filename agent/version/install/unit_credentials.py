@@ -58,14 +58,24 @@ def does_file_match(path: str, pattern: re.Pattern[bytes]) -> bool:
     return False
 
 
+def has_fixed_credential_path(unit_text: str) -> bool:
+    """Return whether the text of a unit names its credentials without the variable."""
+    return bool(re.search("/run/credentials|%t/credentials|%d", unit_text.replace("%%", "")))
+
+
+def compile_fixed_path_pattern(unit_name: str) -> re.Pattern[bytes]:
+    """Return the pattern with which any other file names a unit's credentials in that way."""
+    stem = re.escape(os.fsencode(re.split(r"@|\.service", unit_name)[0]))
+    # Another unit's name or specifier does not count, but a name that a program composes does.
+    return re.compile(rb"/run/credentials/(?!%%[nNp])(%s[.@]|[^\w\s])" % stem)
+
+
 def find_fixed_credential_path(unit: UnitProperties, own_files: Iterable[str]) -> str | None:
     """Return a file that names the unit's credentials without the variable, or None."""
     text = read_unit_text(unit)
-    if re.search("/run/credentials|%t/credentials|%d", text.replace("%%", "")):
+    if has_fixed_credential_path(text):
         return "its unit file"
-    stem = re.escape(os.fsencode(re.split(r"@|\.service", unit["Id"])[0]))
-    # Another unit's name or specifier does not count, but a name that a program composes does.
-    pattern = re.compile(rb"/run/credentials/(?!%%[nNp])(%s[.@]|[^\w\s])" % stem)
+    pattern = compile_fixed_path_pattern(unit["Id"])
     programs = re.findall(r"path=(\S+)", show_later_commands(unit))
     own_programs = [path for path in programs if not path.startswith(("/bin/", "/usr/bin/"))]
     environment_files = re.findall(r"(?m)^\s*EnvironmentFile\s*=\s*-?(/.*\S)", text)

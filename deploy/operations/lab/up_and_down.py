@@ -369,7 +369,8 @@ def print_lab_changes(review: ReleaseReview) -> None:
             console.print(f"Changing a setting on all nodes at once: {change}")
         else:
             console.print(f"Rolling out a change to one node at a time: {change}")
-    for line in (*review.application.lines, *review.threats_to_stop, *review.warnings):
+    notes = (review.deploy_way, *review.threats_to_stop, *review.warnings)
+    for line in filter(None, (*review.application.lines, *notes)):
         console.print(line)
 
 

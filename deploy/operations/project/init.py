@@ -59,6 +59,9 @@ patch_window = "Sun 02:00"      # The nodes install updates one at a time from t
 packages = []
 # The systemd units that run only on the active node: a package's, or unit files in this directory.
 units = []
+# With this key, new code restarts the units in place instead of moving the service. The units that
+# you list, such as "mariadb", keep running.
+#keep_running = []
 # The directories whose data must survive a failover, such as "/var/lib/mysql".
 directories = []
 # Any other directories in which the service keeps files. Their content stays behind in a failover.

@@ -184,3 +184,29 @@ def test_cron_that_does_not_start_is_refused_until_it_is_in_units(node, is_in_un
         assert "enable" not in node.read("/run/systemctl-calls")
     else:
         assert_names(str(node.refuse(table, files)), "cron", "`units`")
+
+
+BUILD_TABLE = 'units = ["mariadb"]\nfiles = { "/srv/app" = "app", "/etc/app.conf" = "app.conf" }\n'
+LISTING_SCRIPT = (
+    "#!/bin/sh\nfind /srv/app /etc/app.conf ! -type d 2> /dev/null | sort > /run/seen\n"
+)
+
+
+@pytest.mark.slow
+def test_setup_script_sees_no_build_with_keep_running(node, tmp_path):
+    write_tree(tmp_path / "app", {"old/code": "one", "code": "one", "link": "-> code"})
+    files = {"setup.sh": LISTING_SCRIPT, "app.conf": ""}
+    node.install(BUILD_TABLE, files, SCRIPT_SETTING)
+    assert "/srv/app/code" in node.read("/run/seen")
+
+    (tmp_path / "app/old/code").unlink()
+    write_tree(tmp_path / "app", {"code": "two", "new/code": "two"})
+    for _ in range(2):
+        node.install(f"{BUILD_TABLE}keep_running = []", files, SCRIPT_SETTING)
+        assert node.read("/run/seen") == "/etc/app.conf\n"
+        assert node.shell("ls -A /srv/app").split() == ["code", "link", "new"]
+        assert node.shell("cat /srv/app/link /srv/app/new/code").strip() == "twotwo"
+
+    files["setup.sh"] = "#!/bin/sh\ncat /srv/app/code\n"
+    problem = node.fail(f"{BUILD_TABLE}keep_running = []", files, SCRIPT_SETTING)
+    assert_names(problem, "setup.sh", "keep_running", "before the build")

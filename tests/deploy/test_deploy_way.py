@@ -1,0 +1,85 @@
+"""`publish` says beforehand whether the service restarts in place or moves, and why."""
+
+import pytest
+
+from agent.util.reason import Reason
+from deploy.release.signing import find_signing_key
+from tests.deploy import test_application
+from tests.deploy.support import fake_cluster
+from tests.deploy.test_version_base import edit
+from tests.support.builds import write_tree
+from tests.support.messages import assert_names
+
+pytestmark = [pytest.mark.slow, pytest.mark.wording]
+
+cluster = fake_cluster.cluster
+app = test_application.app
+KEY = 'keep_running = ["nginx"]\n'
+PROJECT = {
+    "cluster.toml": f"""\
+cluster_port = 80
+period_seconds = 2
+secrets = ["api-token", "tls.key"]
+[service]
+units = ["nginx", "web"]
+{KEY}files = {{ "/opt/web/app.py" = "app.py", "/etc/nginx/web.conf" = "nginx.conf" }}
+""",
+    "web.service": "[Service]\nLoadCredential=api-token\nExecStart=/opt/web/app.py\n",
+    "nginx.conf": "ssl_certificate_key /etc/credstore/tls.key;\n",
+    "app.py": "one\n",
+    "api-token": "first token",
+    "tls.key": "first key",
+}
+
+
+def find_way(app, *options):
+    key = find_signing_key("", app.cluster.state)
+    lines = app.publish("--key", str(key), *(options or ["--dry-run"])).splitlines()
+    return "\n".join(line for line in lines if line.startswith(("The service m", "The service r")))
+
+
+def change_build(app):
+    edit(app.folder, "app.py", "", "more\n")
+    edit(app.folder, "api-token", "", "more")
+    edit(app.folder, "web.service", "", "Environment=A=1\n")
+
+
+def test_line_follows_the_change(app):
+    write_tree(app.folder, PROJECT)
+    assert find_way(app, "--no-wait") == ""  # Nothing serves yet.
+    assert find_way(app) == ""
+    change_build(app)
+    assert_names(find_way(app, "--no-wait"), "in place", "nginx")
+    edit(app.folder, "tls.key", "first", "second")
+    assert_names(find_way(app), "moves", "tls.key")
+    edit(app.folder, "nginx.conf", "", "gzip on;\n")
+    assert_names(find_way(app), "moves", "/etc/nginx/web.conf")
+
+
+def test_line_compares_with_the_version_that_serves(app):
+    write_tree(app.folder, PROJECT)
+    app.publish("--no-wait")
+    serving = app.application.version
+    edit(app.folder, "nginx.conf", "", "mistake;\n")
+    app.publish("--no-wait")
+    due = Reason("application_failed", "it failed", node="node2", version=app.application.version)
+    app.cluster.extra_status = lambda _name: {"application": serving, "application_due": due}
+    assert_names(find_way(app), "moves", "/etc/nginx/web.conf")  # This is a second attempt.
+    edit(app.folder, "nginx.conf", "mistake;\n", "")
+    assert find_way(app) == ""  # This is the version that serves.
+    change_build(app)
+    assert_names(find_way(app), "in place")
+
+
+def test_key_is_named_only_if_it_would_have_spared_the_move(app):
+    write_tree(app.folder, PROJECT)
+    edit(app.folder, "cluster.toml", KEY, f"#{KEY}")
+    app.publish("--no-wait")
+    change_build(app)
+    assert_names(find_way(app), "moves", "keep_running")
+    edit(app.folder, "tls.key", "first", "second")
+    way = find_way(app)
+    assert_names(way, "moves", "tls.key")
+    assert "keep_running" not in way
+    edit(app.folder, "cluster.toml", f"#{KEY}", KEY)
+    assert_names(find_way(app), "moves", "change to `keep_running`")
