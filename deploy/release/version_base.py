@@ -16,7 +16,7 @@ from typing import Any
 
 from agent.data.listed_places import EVERYWHERE
 from agent.version.install.description import NodeService, is_build_path
-from agent.version.install.units import UNIT_DIR
+from agent.version.install.units import is_own_service_file
 from deploy.release.base_units import VersionUnits
 from deploy.release.service_files import ServiceFiles
 from deploy.release.version_encryption import VERSION_FILE_NAME
@@ -50,11 +50,6 @@ def label_settings(table: Mapping[str, Any]) -> dict[str, Any]:
         for key, value in table.items()
         if key not in FIELDS_OF_BUILD
     }
-
-
-def is_exchanged_service(path: str) -> bool:
-    """Return whether a deploy in place can replace the unit file at a path."""
-    return path.rpartition("/")[0] == UNIT_DIR and path.endswith(".service")
 
 
 def omit_ordinary_lines(unit: bytes) -> bytes:
@@ -126,7 +121,7 @@ def format_version_base(
         is_restarted = unit and unit[1].endswith(".service") and unit[1] not in units.kept
         if not is_restarted:
             used_secrets |= find_named_secrets(content, secret_names)
-        elif is_exchanged_service(path):
+        elif is_own_service_file(path):
             content = omit_ordinary_lines(content)
         digests[label].update(f"{path}\0".encode() + sha256(content).digest())
     base = {

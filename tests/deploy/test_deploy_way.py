@@ -54,6 +54,8 @@ def test_line_follows_the_change(app):
     assert_names(find_way(app), "moves", "tls.key")
     edit(app.folder, "nginx.conf", "", "gzip on;\n")
     assert_names(find_way(app), "moves", "/etc/nginx/web.conf")
+    edit(app.folder, "cluster.toml", "[service]", "start_seconds = 90\n[service]")
+    assert_names(find_way(app), "moves", "start_seconds")
 
 
 def test_line_compares_with_the_version_that_serves(app):

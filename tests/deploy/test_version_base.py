@@ -5,6 +5,8 @@ import json
 import pytest
 
 from agent.version.install.description import BASE_NAME, DESCRIPTION_NAME
+from agent.version.install.setup_state import SetupPaths
+from agent.version.switch.staging import NeedsInstallerError, require_secrets_of_base
 from deploy import CommandError
 from deploy.cluster.service_warnings import review_service
 from deploy.cluster.settings import load_settings
@@ -148,6 +150,16 @@ def test_base_names_the_secrets_that_more_than_restarted_units_use(project):
     assert json.loads(build(project)[BASE_NAME])["secrets"] == named
     edit(project, "setup.sh", "", "cp /etc/credstore/* /etc/copies\n")
     assert "api-token" in json.loads(build(project)[BASE_NAME])["secrets"]
+
+
+def test_node_needs_the_installer_only_for_a_new_value_of_such_a_secret(project):
+    paths = SetupPaths(str(project / "node"))
+    secrets = dict.fromkeys(["admin-password", "api-token", "search-key", "tls.key"], b"old")
+    write_tree(paths.files_dir, {BASE_NAME: build(project)[BASE_NAME]})
+    write_tree(paths.credential_dir, secrets)
+    require_secrets_of_base(paths, secrets | {"api-token": b"new"})
+    with pytest.raises(NeedsInstallerError):
+        require_secrets_of_base(paths, secrets | {"tls.key": b"new"})
 
 
 def test_base_is_the_same_after_a_checkout_on_windows(project):

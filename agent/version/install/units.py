@@ -83,6 +83,11 @@ def is_packaged_unit(unit: UnitProperties) -> bool:
     return not unit["FragmentPath"].startswith(UNIT_DIR)
 
 
+def is_own_service_file(name: str) -> bool:
+    """Return whether a path is a service's unit file, of which some lines are part of the build."""
+    return name.rpartition("/")[0] == UNIT_DIR and name.endswith(".service")
+
+
 def get_drop_in_path(unit: str) -> str:
     """Return the path of the installer's drop-in for a unit."""
     return f"{UNIT_DIR}/{unit}.d/{DROP_IN_NAME}"

@@ -19,8 +19,17 @@ from agent.util.files import EXECUTABLE_PREFIXES, hash_blocks, hash_file, write_
 from agent.util.free_space import validate_free_space
 from agent.version.download.fetch_files import download_file
 from agent.version.download.parts import PART_BYTES, is_part
-from agent.version.download.store_secrets import decrypt_secrets, find_released_version
-from agent.version.install.description import DESCRIPTION_NAME, NodeService, is_build_path
+from agent.version.download.store_secrets import (
+    decrypt_secrets,
+    find_released_version,
+    has_other_content,
+)
+from agent.version.install.description import (
+    BASE_NAME,
+    DESCRIPTION_NAME,
+    NodeService,
+    is_build_path,
+)
 from agent.version.install.installed_paths import (
     LINK_PATH_PREFIX,
     LINK_TARGET_PREFIX,
@@ -50,7 +59,7 @@ from agent.version.install.subdirectories import (
     select_obsolete_subdirectories,
     select_own_subdirectories,
 )
-from agent.version.install.units import BUILD_ID_PATH, UNIT_DIR
+from agent.version.install.units import BUILD_ID_PATH, is_own_service_file
 from agent.version.switch.journal import Journal, WorkDirectories, sync_switched_files
 from agent.version.switch.order import SwitchOrder
 
@@ -101,11 +110,6 @@ def download_version(paths: SetupPaths, order: SwitchOrder, site_url: str) -> Se
         provide = shutil.copy2 if is_part(name) else os.link
         provide(staged.files_dir / name, staged.work_dir / name)
     return staged
-
-
-def is_own_service_file(name: str) -> bool:
-    """Return whether a path is a service's unit file, of which some lines are part of the build."""
-    return name.rpartition("/")[0] == UNIT_DIR and name.endswith(".service")
 
 
 class BuildComparison:
@@ -209,6 +213,13 @@ class BuildComparison:
         self.changes[f"/{STATE_DIR}/{name}"] = NewFile(json.dumps(state).encode())
 
 
+def require_secrets_of_base(paths: SetupPaths, secrets: dict[str, bytes]) -> None:
+    """Raise `NeedsInstallerError` if a secret changes that not only restarted units use."""
+    for name in json.loads((paths.files_dir / BASE_NAME).read_bytes())["secrets"]:
+        if has_other_content(paths.credential_dir / name, secrets.get(name, b"")):
+            raise NeedsInstallerError(f"the secret {name} has changed")
+
+
 def list_version_changes(paths: SetupPaths, staged: SetupPaths) -> Changes:
     """Return the changes to the secrets, the downloads, and the records that name the version."""
     old_files = read_checksums(paths.setup_checksums)
@@ -220,7 +231,9 @@ def list_version_changes(paths: SetupPaths, staged: SetupPaths) -> Changes:
         released = find_released_version(staged)
         if released is None:
             raise SetupError("the release has no secrets for this version of the service")
-        for name, secret in decrypt_secrets(paths, released["secrets"]).items():
+        secrets = decrypt_secrets(paths, released["secrets"])
+        require_secrets_of_base(paths, secrets)
+        for name, secret in secrets.items():
             changes[str(paths.credential_dir / name)] = NewFile(secret, mode=0o600)
         changes[str(paths.secrets_version)] = version
     changes[str(paths.version)] = version

@@ -6,12 +6,14 @@ from pathlib import Path
 
 from agent.config.installed_secrets import SECRET_NAMES_FILE
 from agent.config.release import Release
+from agent.config.settings import Delivery
 from agent.version.install.description import BASE_NAME, is_build_path
+from agent.version.install.units import is_own_service_file
+from deploy.cluster.settings import list_settings
 from deploy.release.service_stop import get_service_stop, identify_version
 from deploy.release.version_base import (
     SECRET_NAMES_LABEL,
     find_named_secrets,
-    is_exchanged_service,
     label_settings,
     omit_ordinary_lines,
 )
@@ -37,6 +39,10 @@ def describe_deploy_way(cluster: RunningCluster, release: Release, local: LocalV
         return ""
     if previous.files != release.files:
         return f"{MOVE}, because the release has a new agent."
+    # The nodes take such a setting as they take a new agent.
+    settings = find_changes(previous.settings.by_name, release.settings.by_name)
+    if names := settings.keys() & list_settings(Delivery.ROLLOUT):
+        return f"{MOVE}, because of the change to `{min(names)}`."
     key_file = StateDir(cluster.folder or Path()).key_file
     new = Version(entry, key_file, local.setup.get) if local.setup else cluster.open_version(entry)
     before, after = (decrypt_secrets(each, key_file) or {} for each in (serving, entry))
@@ -83,13 +89,13 @@ def estimate_causes_of_move(old: Version, new: Version, secrets: Collection[str]
         find_changes(old.list_setup_files(), setup_files).keys() - {VERSION_FILE_NAME}
     )
     for path, change in find_changes(old.list_sources(), new.list_sources()).items():
-        if change == "changed" and is_exchanged_service(path):
+        if change == "changed" and is_own_service_file(path):
             before, after = (version.read(version.sources[path]) or b"" for version in (old, new))
             if omit_ordinary_lines(before) != omit_ordinary_lines(after):
                 yield path
         elif not is_build_path(f"{path}/"):
             yield path
     for path, name in (*new.sources.items(), *((name, name) for name in setup_files)):
-        if secrets and not is_build_path(f"{path}/") and not is_exchanged_service(path):
+        if secrets and not is_build_path(f"{path}/") and not is_own_service_file(path):
             used = find_named_secrets(new.read(name) or b"", secrets)
             yield from (f"the secret {secret}" for secret in sorted(used))
