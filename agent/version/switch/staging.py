@@ -301,7 +301,8 @@ def stage_version(paths: SetupPaths, order: SwitchOrder, site_url: str) -> Journ
         unneeded_directories = build.compare_directories()
         changes = {build.prefix + name: form for name, form in build.changes.items()}
         changes |= list_version_changes(paths, staged)
-        slots = fill_slots(work, changes, {build.prefix + name for name in build.hidden})
+        hidden = {build.prefix + name for name in build.hidden - build.old_records.keys()}
+        slots = fill_slots(work, changes, hidden)
     shutil.rmtree(staged.work_dir)
     sync_switched_files(paths)
     return Journal(slots, unneeded_directories)
