@@ -378,7 +378,8 @@ class RolloutFeature(FitnessCheck):
     def direct_trial_in_place(self, result: CycleResult, term: int) -> None:
         """Let a trial in place begin, go on or end. Raises `OSError`."""
         switch, state = self.switch, self.state
-        step = state.rollout_step
+        # A majority may have replaced this node's own step, which says that the version has passed.
+        step = find_newest_rollout_step(state.rollout_step, result.view.markers)
         is_committed = is_step_committed(step, result.context, result.view.markers)
         is_wanted = self.is_trial_in_place_wanted(self.published_entry, term)
         if switch.order.verdict == Verdict.PASSED and step.last_proven_version == state.version:
