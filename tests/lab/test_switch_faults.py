@@ -138,7 +138,7 @@ def stop_and_start(lab, name):
     lab.write_build(name, sql=SLOW_MIGRATION)
     publisher = lab.start_publishing()
     lab.wait_for_phase_of_switch("restarting")
-    lab.command("stop", "--yes")
+    lab.command("stop")
     journal = lab.get_root("node1") / "etc/bootstrap/switch.journal"
     lab.wait_for("the old files", lambda: not journal.exists())
     assert not lab.shell("node1", "sh", "-c", "pgrep -u shop || :")
