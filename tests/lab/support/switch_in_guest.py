@@ -29,7 +29,7 @@ def order_build(name):
     with zipfile.ZipFile(SITE / "build.zip", "w") as archive:
         for number in range(FILE_COUNT):
             archive.writestr(f"{name if number % 3 else 'both'}/{number}", f"{name}\n" * 999)
-    service = NodeService([], [], [], "", {}, {"/opt/shop": "build.zip"}, "", False, False)  # noqa: FBT003
+    service = NodeService([], [], [], "", {}, {"/opt/shop": "build.zip"}, "", False, False)
     (SITE / "service.json").write_text(json.dumps(service._asdict()))
     if not PATHS.files_dir.exists():
         PATHS.files_dir.mkdir(parents=True)
