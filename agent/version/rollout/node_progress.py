@@ -141,6 +141,10 @@ def init_version_progress(
         proven_version=proven_version,
         rollout_step=previous.rollout_step,
         started_attempt=previous.started_attempt,
+        # An active node goes on coordinating, without the cycle that a newly active one takes.
+        term=previous.term,
+        step_started_at=previous.step_started_at,
+        blocked_seconds=previous.blocked_seconds,
     )
 
 

@@ -246,7 +246,8 @@ class RolloutFeature(FitnessCheck):
         application = release.application
         # The steps come from peers, so an error in following them must not demote this node.
         with contain(ROLLOUT_TASK):
-            self.track_version(application, timeout_seconds=0)
+            # The decryption began before the cycle. A short wait saves a deploy a whole cycle.
+            self.track_version(application, self.settings.timing.look_seconds / 5)
             if self.state.version == application.version:
                 self.advance_rollout(result, release, application)
                 self.order_trial_in_place(application, result)
