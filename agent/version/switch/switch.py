@@ -246,6 +246,8 @@ class Switch:
         if has_journal and is_kept:
             self.exchange(read_journal(self.paths), "new")  # A power cut may have lost renames.
             return
+        if is_kept and self.order.term:
+            return  # The journal is closed, and a reboot has lost the report.
         if has_journal or self.report.phase != SwitchPhase.NOT_STARTED:
             raise SetupError("the switch to the new version was interrupted")
         self.require_order()
