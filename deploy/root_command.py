@@ -23,6 +23,7 @@ lazy from deploy.cli import (
     publish,
     recover,
     roles,
+    rollback,
     shell,
     status,
     stop_and_start,
@@ -59,6 +60,7 @@ COMMANDS_BY_TASK = {
     },
     "Update a cluster": {
         "publish": "Roll out a new agent, new settings or a service version.",
+        "rollback": "Go back to an earlier version of your service.",
         "patch": "Install operating system updates, one node at a time.",
         "keys": "Manage the signing keys and the cluster key.",
         "recover": "Rebuild the state directory from a running cluster.",
@@ -100,6 +102,7 @@ COMMAND_LOADERS: dict[str, Callable[[], click.Command]] = {
     "plan": lambda: plan.plan_command,
     "publish": lambda: publish.publish_command,
     "recover": lambda: recover.recover_command,
+    "rollback": lambda: rollback.rollback_command,
     "run": lambda: shell.run_command,
     "shell": lambda: shell.shell_command,
     "start": lambda: stop_and_start.start_command,

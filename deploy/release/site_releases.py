@@ -594,22 +594,22 @@ def download_version_files(
 
     The first key must decrypt the list of files. Each file may be encrypted with any of the keys.
     """
-    _, checksums = decrypt_checksums(application, key_files[0])
+    digests = parse_checksums(decrypt_checksums(application, key_files[0])[1])
     setup = SpooledFiles()
-    for name, digest in parse_checksums(checksums).items():
-        encrypted = site.read(
-            get_version_file_path(application, name),
-            PART_BYTES + ENCRYPTION_OVERHEAD_BYTES,
-        )
-        if encrypted is None:
-            return {}
-        for key_file in key_files:
-            content = run_openssl_enc("-d", key_file, encrypted.data).stdout
-            if sha256(content).hexdigest() == digest:
-                setup.add(name, [content])
-                break
-        else:
-            return {}
+
+    def download(name: str) -> bool:
+        path = get_version_file_path(application, name)
+        if encrypted := site.read(path, PART_BYTES + ENCRYPTION_OVERHEAD_BYTES):
+            for key_file in key_files:
+                content = run_openssl_enc("-d", key_file, encrypted.data).stdout
+                if sha256(content).hexdigest() == digests[name]:
+                    setup.add(name, [content])
+                    return True
+        return False
+
+    if not all(map_in_parallel(download, digests)):
+        return {}
+    setup.extents = {name: setup.extents[name] for name in digests}  # Nodes run the first file.
     return setup
 
 

@@ -61,7 +61,10 @@ class Fallback:
         for node in view.nodes:
             if node.is_reachable:
                 self.proven_versions[node.node] = node.application or ""
-        self.was_interrupted |= view.verdict != Verdict.SERVED
+        # A restart in place may fall between two polls, but the trial or the undoing does not.
+        active = view.active_node
+        has_proven_version = bool(active and active.application)
+        self.was_interrupted |= view.verdict != Verdict.SERVED or not has_proven_version
         report = find_failure_report(view, release)
         if report is None or release.application is None:
             return False

@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 from agent.config.release import Release
 from agent.config.settings import DEFAULT_PLANNED_STOP_SECONDS
+from agent.protocol.rollout import VERSION_TRIAL_SECONDS
 from agent.rules.version_rollout import ROLLOUT_ABSENCE_TIMEOUT_SECONDS
 from agent.util.reason import remove_durations
 from deploy.lab import LAB_STATE_DIR
@@ -46,8 +47,7 @@ FAILBACK_WAIT_SECONDS = 30.0
 """A failback that has not begun by then is held up, for example by a job."""
 UNSEEN_OUTAGE_WARNING = (
     "the trial cannot see that clients do not reach the service, so the cluster will not go back"
-    " by itself. To return to the old version, press Ctrl-C, restore the old files, and repeat"
-    " this command."
+    " by itself. To return to the old version, press Ctrl-C, and run `active-passive rollback`."
 )
 
 
@@ -64,8 +64,12 @@ class ProgressLog:
         """Print a message, unless it is empty or repeats the last one apart from durations."""
         stable_text = remove_durations(message)
         if message and self.last_messages.get(name) != stable_text:
-            self.echo(f"{time.monotonic() - self.started_at:6.1f} s  {name}: {message}")
+            self.print_line(f"{name}: {message}")
             self.last_messages[name] = stable_text
+
+    def print_line(self, text: str) -> None:
+        """Print a text behind the time."""
+        self.echo(f"{time.monotonic() - self.started_at:6.1f} s  {text}")
 
     def report_writes(self, view: ClusterView, version: str | None) -> None:
         """Print once where the units of a version cannot write, or have failed to."""
@@ -92,6 +96,8 @@ class RolloutMonitor:
         # This stays None if the load balancer cannot be reached from this computer.
         self.last_served_at: float | None = None
         self.failback_due_at: float | None = None
+        self.is_version_new = False  # Whether some poll has not shown the version as proven.
+        self.has_version_served = False
 
     @property
     def is_lab(self) -> bool:
@@ -186,6 +192,21 @@ class RolloutMonitor:
         self.progress.report("shared disk", self.hidden_changes.warning or "")
         self.progress.report("action needed", describe_needed_action(view))
 
+    def report_first_service(self, view: ClusterView, version: str | None) -> None:
+        """Print once that clients get a new version, even if a standby lacks the release."""
+        active = view.active_node
+        is_proven = active is not None and active.application == version
+        self.is_version_new |= not is_proven
+        if not (version and active and self.is_version_new) or self.has_version_served:
+            return
+        progress = active.get_reason_fields("application_due")
+        is_on_trial = progress.get("code") == "application_on_trial"
+        is_on_trial = is_on_trial and progress.get("version") == version
+        if view.verdict == Verdict.SERVED and (is_proven or is_on_trial):
+            self.has_version_served = True
+            trial = f" Its trial takes {VERSION_TRIAL_SECONDS:.0f} s." if is_on_trial else ""
+            self.progress.print_line(f"Version {version} serves now, on {active.node}.{trial}")
+
     def should_await_failback(self, view: ClusterView, release: Release) -> bool:
         """Announce a failback that follows the rollout, and return whether to wait for it."""
         message = describe_imminent_failback(view, release)
@@ -239,6 +260,7 @@ class RolloutMonitor:
         if is_version_replaced(view, release):
             self.progress.report("rollout", "a later release has replaced this version")
             return True
+        self.report_first_service(view, get_version(release))
         if self.is_lab and is_lab_full():
             self.has_seen_full_lab = True
             return True  # The nodes may be unable even to report a failure.

@@ -26,4 +26,7 @@ def find_rollout_remedy(report: NodeView, nodes: Sequence[NodeView], journal: st
     names_migration = MIGRATION_UNIT_PATTERN.search(report.rollout_message or "")
     if MARKS_TABLE in journal or (names_migration and not has_setup_failed):
         return MIGRATION_REMEDY.format(node=failed_node)
-    return find_remedy(report.get_reason_fields("application_due"), failed_node)
+    remedy = find_remedy(report.get_reason_fields("application_due"), failed_node)
+    if any(node.role == "active" and node.application for node in nodes):
+        remedy += ". To give the version up, run `active-passive rollback`"
+    return remedy

@@ -36,8 +36,7 @@ IN_MESSAGE = ""
 
 REMEDY_BY_CODE = {
     "application_failed": (
-        f"{READ_LOGS}. Unless a migration has failed, correct or restore your files, and run"
-        f" {PUBLISH_COMMAND}"
+        f"{READ_LOGS}. Unless a migration has failed, correct your files, and run {PUBLISH_COMMAND}"
     ),
     "application_held_back": (
         "start {peer}, or open `cluster_port` in its firewall. Going on without it is a risk: if"

@@ -190,7 +190,7 @@ def _find_failed_units(nodes: Sequence[NodeView]) -> Iterator[Problem]:
     units_by_node = {
         node.node: list_failed_units(node)
         for node in nodes
-        if list_failed_units(node) and node.failed_rollout_node != node.node
+        if list_failed_units(node) and not node.has_failed_version
     }
     disk_nodes = [name for name, units in units_by_node.items() if DISK_UNIT in units]
     check_nodes = [name for name, units in units_by_node.items() if units == [CHECK_UNIT]]
@@ -261,7 +261,7 @@ def _find_nodes_that_avoid_serving(nodes: Sequence[NodeView]) -> Iterator[Proble
     has_any_failed_unit = any(map(list_failed_units, nodes))
     for node in nodes:
         obstacle = _get_obstacle_to_serving(node)
-        if obstacle is None or node.failed_rollout_node == node.node:
+        if obstacle is None or node.has_failed_version:
             continue
         text, reason = obstacle
         has_start_timed_out = reason.get("code") == "late_start"

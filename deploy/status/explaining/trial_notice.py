@@ -20,6 +20,9 @@ def describe_trial(nodes: Sequence[NodeView]) -> str:
             if not proven_versions:
                 return trial  # No node has a version to go back to.
             return f"{trial} {_describe_way_back(node, 'the previous version')}"
+        # An active node installs a version only in place.
+        if reason.get("code") == "application_set_up" and node.role == "active" and node.outage:
+            return f"The service restarts on {node.node}, to try version {version} or to undo it."
         for judge in current:
             if node.is_elected and node.node in judge.peers_on_trial:
                 way_back = _describe_way_back(node, f"the old packages on {judge.node}")

@@ -40,8 +40,10 @@ def _locate_failure(node: NodeView, all_nodes: Sequence[NodeView]) -> FailingNod
     if node.has_setup_failed:
         return FailingNode(node.node, units=(SETUP_UNIT,))
     has_failed_version = any(peer.failed_rollout_node == node.node for peer in all_nodes)
-    if has_failed_version or _is_service_failing(node):
+    if _is_service_failing(node) or (has_failed_version and not node.application):
         return FailingNode(node.node, _find_beginning_of_failure(node))
+    if has_failed_version:
+        return FailingNode(node.node)  # The node has undone the version, and does not say when.
     # The active node also warns about the jobs that have failed on other nodes.
     failed_jobs = [
         warning

@@ -47,8 +47,9 @@ class RunningCluster:
     def proven_version(self) -> str | None:
         """The last version that has passed its trial, or None if no node reports one."""
         current = [n for n in self.nodes if n.application and not n.has_outdated_version]
-        # An active node that is trying a new version reports none.
-        current.sort(key=lambda node: not node.is_elected)
+        # An active node that is trying a new version reports none. A node that is drained, or
+        # whose agent hangs, may have missed a version without saying so.
+        current.sort(key=lambda node: (not node.is_elected, node.is_stale or bool(node.drained)))
         return current[0].application if current else None
 
     @property

@@ -127,6 +127,11 @@ class NodeView(NodeStatus):
         return reason.get("node", self.node) if reason.get("code") == "application_failed" else None
 
     @property
+    def has_failed_version(self) -> bool:
+        """Whether a new version has failed on this node, and has not been undone in place."""
+        return self.failed_rollout_node == self.node and not self.application
+
+    @property
     def has_setup_failed(self) -> bool:
         """Whether the node's last installation of the service, of whichever version, has failed."""
         return "setup_failed" in collect_reason_codes(self.get_reason_fields("setup"))
