@@ -532,7 +532,10 @@ def upload_changed_files(
         site.write(name, files[name])
         return 0
 
-    sizes = dict(zip(files, map_in_parallel(finish_if_quick, files), strict=True))
+    if isinstance(files, EncryptedVersion):
+        sizes = dict(zip(files, map_in_parallel(finish_if_quick, files), strict=True))
+    else:
+        sizes = {name: finish_if_quick(name) for name in files}
     total_bytes = sum(sizes.values())
     finished_bytes = 0
 

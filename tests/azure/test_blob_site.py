@@ -138,7 +138,7 @@ def test_large_file_is_uploaded_once_and_reports_its_progress(site):
     upload_changed_files(account, files, lambda *report: reports.append(report))
     assert account.read("bootstrap/large", 5 << 20).data == files["bootstrap/large"]
     assert find_outdated_files(files, account.list_checksums()) == []
-    total_bytes = (5 << 20) + 5
+    total_bytes = 5 << 20  # Small files are sent first, without a report.
     assert reports == sorted(reports)
     assert {(2 << 20, total_bytes), (total_bytes, total_bytes)} <= set(reports)
 
