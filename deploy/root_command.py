@@ -11,6 +11,7 @@ from agent import __version__
 from deploy.util.lazy_mapping import LazyMapping
 lazy from deploy.cli import (
     azure,
+    backup,
     check,
     drill,
     init,
@@ -55,6 +56,8 @@ COMMANDS_BY_TASK = {
         "maintenance": "Suspend planned moves of the active role for a while.",
     },
     "Restore data": {
+        "backup": "Make a backup now, or list the backups.",
+        "restore": "Replace the service's data with a backup.",
         "stop": "Stop the service on all nodes, to restore its data.",
         "start": "Undo `stop`, and wait until clients are served.",
     },
@@ -86,6 +89,7 @@ def load_azure_command() -> click.Command:
 COMMAND_LOADERS: dict[str, Callable[[], click.Command]] = {
     "agent": lambda: node_files.agent_command,
     "azure": load_azure_command,
+    "backup": lambda: backup.backup_command,
     "check": lambda: check.check_command,
     "drain": lambda: roles.drain_command,
     "drill": lambda: drill.drill_command,
@@ -102,6 +106,7 @@ COMMAND_LOADERS: dict[str, Callable[[], click.Command]] = {
     "plan": lambda: plan.plan_command,
     "publish": lambda: publish.publish_command,
     "recover": lambda: recover.recover_command,
+    "restore": lambda: backup.restore_command,
     "rollback": lambda: rollback.rollback_command,
     "run": lambda: shell.run_command,
     "shell": lambda: shell.shell_command,

@@ -32,6 +32,8 @@ class ServiceStop(NamedTuple):
     canary: Annotated[str, "canary", OMIT_IF_DEFAULT] = ""
     # The shared directories that had files. `start` refuses if one of them is empty.
     filled_directories: Annotated[tuple[str, ...], "filled", OMIT_IF_DEFAULT] = ()
+    # This is set once `restore` has run during the stop. `start` must then see the shared disk.
+    restore_id: Annotated[str, "restore", OMIT_IF_DEFAULT] = ""
 
     def affects(self, name: str) -> bool:
         """Return whether `start` has yet to run before a node takes part as usual."""

@@ -32,6 +32,9 @@ METRIC_HELP = {
     "overdue": "1 if a recurring task keeps failing, otherwise 0. status.json has details",
     "warning": "1 for each code among this node's current warnings. status.json has the remedies",
     "disk_used_percent": "Used space on the shared disk in percent, reported by the active node",
+    "last_backup_timestamp_seconds": (
+        "Unix time of the last good backup, or 0 if there is none, reported by the active node"
+    ),
     "role_changes": "Number of times that this node became active or passive since it booted",
 }
 
@@ -85,6 +88,8 @@ def compute_metrics(
     }
     if status.disk_used_percent is not None:
         metrics["disk_used_percent"] = status.disk_used_percent
+    if status.backup:
+        metrics["last_backup_timestamp_seconds"] = status.backup.saved_at or 0
     metrics["role_changes"] = {"_total": count_role_changes(previous_page, is_active=is_active)}
     return metrics
 

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, NamedTuple
 
+from agent.backup.records import BackupStatus
 from agent.config.service_stop import ServiceStop
 from agent.config.settings import AgentSettings
 from agent.data.unlisted import UnlistedData
@@ -24,6 +25,7 @@ from agent.version.rollout.failed_setup import FailedSetup
 
 OCCASIONAL_STATUS_KEYS = (
     "awaited_canary",
+    "backup",
     "confinement",
     "failed_setup",
     "jobs",
@@ -183,6 +185,8 @@ class NodeStatus:
     # What the service has left on this node's own disk, outside the installed version's two lists.
     unlisted_data: Annotated[UnlistedData | None, "unlisted_data", OMIT_IF_DEFAULT] = None
     confinement: Annotated[ConfinementStatus | None, "confinement", OMIT_IF_DEFAULT] = None
+    # This is set if the node has the shared disk, and its version has a `[backup]` table.
+    backup: Annotated[BackupStatus | None, "backup", OMIT_IF_DEFAULT] = None
 
     # ---- Warnings
 

@@ -9,6 +9,7 @@ import importlib
 from pathlib import Path
 
 NODE_PROGRAMS = {
+    "backup.py": "agent/backup/program.py",
     "disk.py": "agent/disk/disk.py",
     "setup.py": "agent/version/install/setup.py",
     "service-installer.py": "agent/version/install/installer.py",

@@ -30,6 +30,7 @@ from deploy.operations.stop_start.start_service import (
     find_version_choice_of_start,
     is_stop_in_effect,
     start_service,
+    validate_restore_is_finished,
 )
 from deploy.operations.stop_start.start_version import describe_interruption_of_clients
 from deploy.operations.stop_start.stop_service import (
@@ -175,7 +176,13 @@ def start_command(session: ClusterSession, *, allow_empty: bool) -> None:
 
     The exit code is 0 if clients are served, 1 if not, and 2 on an error.
     """
+    run_start(session, allow_empty=allow_empty)
+
+
+def run_start(session: ClusterSession, *, allow_empty: bool) -> None:
+    """Undo a stop, print the result, and exit."""
     survey = survey_nodes(session)
+    validate_restore_is_finished(survey)
     if not allow_empty and (problem := explain_missing_data(survey)):
         raise CommandError(
             f"Nothing was changed. {problem} To start the service anyway, add --allow-empty."

@@ -84,6 +84,8 @@ def find_operational_gaps(plan: Plan, release: Release | None) -> Iterator[str]:
         yield "Nobody is told about an outage, because `notify` is only an example. Set your own."
     if settings.service and not settings.service.check:
         yield "Without `check` in [service], a service that hangs causes no failover."
+    if settings.service and settings.service.directories and not settings.service.backup:
+        yield "Without a [backup] table, the cluster makes no backups of the service's data."
     if not settings.patch_window:
         yield (
             "Without `patch_window`, each node installs updates on its own schedule, which can"

@@ -23,8 +23,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from agent.backup.records import RESTORE_RECORD_NAME, STATE_DIR_NAME, RestoreRecord
 from agent.directories.conf import read_directories_conf
 from agent.directories.content import contains_files
+from agent.directories.layout import SHARED_COPIES_NAME
 from agent.directories.path_rules import MOUNT_POINT
 from agent.service.dependency_table import STARTS_PROPERTIES, WANTED_BY_PROPERTIES, list_inverses
 from agent.service.jobs import find_pulled_in_units
@@ -492,6 +494,17 @@ def read_installed_hash() -> str:
     return read_file(PATHS.config_dir / "setup.version").strip() if is_installed else ""
 
 
+def is_restore_unfinished() -> bool | None:
+    """Return whether `restore` has left incomplete data, or None without the shared disk."""
+    copies = Path(PATHS.root, MOUNT_POINT.lstrip("/"), SHARED_COPIES_NAME)
+    path = copies.with_name(STATE_DIR_NAME) / RESTORE_RECORD_NAME
+    was_mounted = copies.is_dir()
+    if path.exists():
+        record = read_json(path, RestoreRecord)
+        return record is None or bool(record.is_unfinished)
+    return False if was_mounted and copies.is_dir() else None
+
+
 def read_report() -> dict[str, Any]:
     """Return the fields of a `NodeReport`."""
     units = show_units(list_recorded_units())
@@ -508,5 +521,6 @@ def read_report() -> dict[str, Any]:
         "directories": directories,
         "has_files": {path: contains_files(Path(path)) for path in filter(is_mounted, directories)},
         "mount_units": sorted(list_mount_units(units)),
+        "restore_unfinished": is_restore_unfinished(),
         "installed_hash": read_installed_hash(),
     }

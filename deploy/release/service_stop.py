@@ -140,6 +140,8 @@ def describe_service_stop(stop: ServiceStop) -> str:
         state += f", version {stop.version}"
     if stop.canary:
         state += f" on {stop.canary}"
+    if stop.restore_id:
+        state += ", for a restore"
     if stop.filled_directories:
         state += f", files in {' '.join(stop.filled_directories)}"
     return f"{state}, `start` undrains {' '.join(stop.drained) or 'no node'}"

@@ -31,6 +31,7 @@ from deploy.cluster.secret_files import add_secret_names, read_present_secrets
 from deploy.cluster.service import SERVICE_TABLE, Service
 from deploy.cluster.settings import Settings
 from deploy.cluster.setup_files import SetupFiles, format_checksums, read_setup_files
+from deploy.release.backup_job import add_backup_job, render_backup_files
 from deploy.release.parts import cut_into_parts
 from deploy.release.service_files import ServiceFiles
 from deploy.release.service_ports import choose_service_check, needs_port_80, uses_apache
@@ -160,12 +161,19 @@ def build_service_files(
     JSON description, which refers to the operator's own files by name.
     """
     validate_service_settings(service, settings)
+    check = choose_service_check(service, settings)
+    service = add_backup_job(service)
     operator_files = ServiceFiles(service, settings, mistakes)
     setup_files, script_name = read_extra_setup_files(settings)
     check_setup_files(settings, setup_files, mistakes)
     # The secrets are read only to refuse a public file that has the same content as one of them.
     secrets = read_present_secrets(settings.secrets)
-    operator_files.read_sources(secrets, {*setup_files, *GENERATED_NAMES, SECRET_NAMES_FILE})
+    reserved_names = {*setup_files, *GENERATED_NAMES, SECRET_NAMES_FILE}
+    operator_files.read_sources(secrets, reserved_names)
+    for path, content in render_backup_files(service, settings).items():
+        operator_files.files[path] = operator_files.store(
+            path.rpartition("/")[2], [content], reserved_names
+        )
     validate_migration_wiring(operator_files, setup_files)
     refuse_changing_rabbitmq_name(service, mistakes.configuration.values())
     refuse_declared_places(operator_files, has_disk=bool(settings.disk_gib))
@@ -176,7 +184,7 @@ def build_service_files(
         packages=list(service.packages),
         units=list(service.units),
         directories=list(service.directories),
-        check=choose_service_check(service, settings),
+        check=check,
         files=operator_files.files,
         archives=operator_files.archives,
         script=script_name,

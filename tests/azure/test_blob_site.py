@@ -15,17 +15,11 @@ from deploy import CommandError
 from deploy.azure.blob_site import BlobSite, create_container_client
 from deploy.release.site_releases import find_outdated_files, upload_changed_files
 from tests.azure.support.block_rules import assert_follows_block_rules
+from tests.support.azurite import ACCOUNT, AZURITE, KEY
 from tests.support.messages import raises_naming
-from tests.support.tool_cache import TOOL_CACHE_DIR
-
-ACCOUNT = "devstoreaccount1"
-KEY = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw=="
-"""Azurite's well-known account, https://learn.microsoft.com/azure/storage/common/storage-use-azurite."""
 
 CREDENTIAL = AzureNamedKeyCredential(ACCOUNT, KEY)
 """A shared key stands in for the operator's token, which the SDK sends only over TLS."""
-
-AZURITE = TOOL_CACHE_DIR / "azurite/node_modules/.bin/azurite-blob"
 
 
 @pytest.fixture(scope="module")

@@ -12,13 +12,12 @@ from deploy.operations.project.init import build_example_files, create_new_files
 from deploy.release.version_content import build_version_files
 from tests.deploy import test_application
 from tests.deploy.support import fake_cluster
-from tests.docs.support.documents import DOCS_DIR
 from tests.support.messages import assert_names
 
 cluster = fake_cluster.cluster
 app = test_application.app
 
-BACKUP_DIR = DOCS_DIR / "applications/parts/backup"
+BACKUP_DIR = Path(__file__).parents[1] / "support/backup_recipe"
 NEW_CHECK = "mariadb-admin --skip-ssl ping"
 OLD_CHECK = "mariadb-admin ping"
 CERTIFICATE = "ssl_cert = /etc/mysql/tls.crt\n"
@@ -44,13 +43,13 @@ def list_warnings():
 
 @pytest.fixture(autouse=True)
 def project(tmp_path, monkeypatch):
-    """Change into a copy of the MariaDB example that has the manual's nightly backup."""
+    """Change into a copy of the MariaDB example that has the backup job of 0.18.0's manual."""
     directory = tmp_path / "project"
     directory.mkdir()
     monkeypatch.chdir(directory)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     create_new_files(directory, build_example_files("mariadb"))
-    for name in ("backup.timer", "mariadb/backup.service"):
+    for name in ("backup.timer", "backup.service"):
         shutil.copy(BACKUP_DIR / name, directory)
     Path("restic.env").write_text(EXPORTED.replace("export ", ""))
     replace_text("cluster.toml", '"db-password"]', '"db-password", "restic.env"]')

@@ -35,6 +35,7 @@ LAYERS = {
     "marker and state formats": ("agent.protocol",),
     "election rules": ("agent.rules",),
     "standalone programs": (
+        "agent.backup",
         "agent.data",
         "agent.directories",
         "agent.disk",

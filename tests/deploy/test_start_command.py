@@ -12,7 +12,7 @@ from agent.util.json_codec import to_json
 from agent.util.node_warning import NodeWarning
 from deploy.operations.stop_start.resume_node import STABLE_SECONDS
 from deploy.release.edit import undrain_node
-from deploy.release.service_stop import request_trial
+from deploy.release.service_stop import get_service_stop, request_trial, set_service_stop
 from tests.deploy import test_status_errors
 from tests.deploy.support import fake_cluster, held_nodes
 from tests.deploy.support.fake_nodes import NODES
@@ -54,6 +54,23 @@ def test_directory_that_was_emptied_is_served_only_on_request(cluster, nodes, ve
     assert nodes.held == set(NODES)
     assert cluster.read_release() == before
     cluster.run_checked("start", "--allow-empty")
+
+
+@pytest.mark.parametrize(("is_unfinished", "remedy"), [(True, "--undo"), (None, "stop")])
+def test_start_refuses_until_the_disk_shows_a_finished_restore(
+    cluster, nodes, is_unfinished, remedy
+):
+    nodes.edit(
+        lambda release: set_service_stop(
+            release, get_service_stop(release)._replace(restore_id="1")
+        )
+    )
+    cluster.run_checked("stop")
+    nodes.is_restore_unfinished = is_unfinished
+    assert_names(str(cluster.run("start", "--allow-empty").exception), remedy)
+    assert nodes.held == set(NODES)
+    nodes.is_restore_unfinished = False
+    cluster.run_checked("start")
 
 
 def test_directory_that_has_files_again_is_served(cluster, nodes):

@@ -1,134 +1,180 @@
-"""docs/backups.md leads from a cluster without backups to a restore in a new cluster."""
+"""Each example is backed up while a client writes, is damaged, and is restored with one command.
 
-import json
-import shutil
+tests/agent/test_backup_program.py interrupts a restore at each of its steps.
+"""
+
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
+from deploy.cluster.settings import load_settings
 from deploy.lab import LOAD_BALANCER_IP
-from tests.docs.support.documents import DOCS_DIR
-from tests.lab.support.backup_storage import install_backup_tools, redirect_to_webdav, serve_storage
-from tests.lab.support.cluster import run_lab
-from tests.lab.support.disk_lab import SLOW_SECONDS, run_script, succeeds
-from tests.lab.support.example_pages import (
-    add_settings,
-    create_example_lab,
-    read_blocks,
-    run_block,
-    stop_service,
+from tests.lab.support import applications
+from tests.lab.support.applications import Client
+from tests.lab.support.backup_storage import (
+    enable_backups,
+    insert_rows,
+    list_backups,
+    make_first_backup,
+    serve_storage,
 )
+from tests.lab.support.cluster import repeat_in_background, run_lab
+from tests.lab.support.disk_lab import SLOW_SECONDS, run_script, succeeds
+from tests.lab.support.example_pages import create_example_lab, run_block, stop_service
 from tests.lab.support.local_changes import assert_no_local_changes
 from tests.lab.support.marks import with_no_lab
-from tests.lab.support.service_lab import ServiceLab, run_slow_command
-from tests.lab.test_example_restores import CLIENTS, ROWS, insert_rows
+from tests.lab.support.service_lab import ServiceLab, run_slow_command, start_command
+from tests.support.messages import assert_names
 
 pytestmark = pytest.mark.long
 
-PAGE = DOCS_DIR / "backups.md"
-UNITS_DIR = DOCS_DIR / "applications/parts/backup"
-LOAD_ENVIRONMENT = "set -a; . ./restic.env; set +a\n"
-UPLOADS = "/opt/billing/storage"
-LATER_ROWS = set(range(3001, 3501))
+DAMAGE = "This file is damaged."
+DESCRIBE_FILES = (
+    "cd {0}; find . -printf '%p %y %u %g %m %l\\n' | sort; find . -type f | sort | xargs sha256sum"
+)
+# The script waits while this file exists, so that the test can interrupt it.
+PAUSE = "while [ -e /srv/active/pause ]; do touch /run/paused; sleep 1; done\n"
+RECIPE_OF_0_18 = "set -a; . /etc/credstore/restic.env; restic backup --no-cache --host=lab {0}"
 
 
-def list_backups(path="/backup.sql"):
-    """Return the backups of a path, oldest first."""
-    run_block(f"{LOAD_ENVIRONMENT}restic snapshots --json --path={path} > snapshots.json")
-    return json.loads(Path("snapshots.json").read_text())
+def list_directories(lab):
+    return load_settings(lab.config, {}).service.directories
 
 
-def add_backup_files(lab, name):
-    """Add the page's files and settings for a nightly backup to the example."""
-    _, environment, _, settings, _, _ = read_blocks("Schedule a nightly backup", PAGE)
-    Path("restic.env").write_text(redirect_to_webdav(environment))
-    shutil.copy(UNITS_DIR / "backup.timer", ".")
-    shutil.copy(UNITS_DIR / name / "backup.service", ".")
-    add_settings(lab.config, settings)
+@contextmanager
+def boot_with_storage(lab, client, storage, *, use_azurite=False):
+    """Boot a lab, and let the client write a few numbers."""
+    # The client also loads what nodes can't download, which `lab up` waits for.
+    writing = repeat_in_background(client.write, 0.2)
+    with ExitStack() as writer:
+        writer.enter_context(writing)
+        with lab.run(), serve_storage(lab, storage, use_azurite=use_azurite):
+            client.assert_no_writes_lost(lab, SLOW_SECONDS)
+            writer.close()
+            yield
 
 
-def make_first_backup(name):
-    """Create the repository, turn on the backups, and run the job."""
-    _, _, init, _, _, turn_on = read_blocks("Schedule a nightly backup", PAGE)
-    run_block(init)
-    run_block(turn_on.replace("=NAME", f"={name}"))
+def list_confirmed(client):
+    return {number for _, number in client.confirmed}
 
 
-def download_newest_backup(download, path):
-    list_command, _ = read_blocks("Restore a nightly backup", PAGE)
-    backup_id = list_backups(path)[-1]["short_id"]
-    assert backup_id in run_block(list_command + download.replace(" ID ", f" {backup_id} "))
-
-
-def download_newest_dump():
-    _, download = read_blocks("Restore a nightly backup", PAGE)
-    download_newest_backup(download, "/backup.sql")
-
-
-def restore_dump(*more_blocks):
-    """Follow the example's steps for a dump, and run more commands before `start`."""
-    stop, move_aside, _, start_empty_server, load_dump, start = read_blocks("Restore a backup")
-    node = stop_service(stop)
-    for block in (move_aside, start_empty_server, load_dump, *more_blocks, start):
-        run_block(block, node)
-    return node
-
-
-def schedule_backup(lab, name):
-    """Follow the page, also for the uploads, up to the first backup."""
-    add_backup_files(lab, name)
-    unit = Path("backup.service").read_text()
-    forget = "ExecStart=restic forget"
-    save_files, *_ = read_blocks("Back up files", PAGE)
-    Path("backup.service").write_text(unit.replace(forget, save_files + forget))
-    *_, publish, _ = read_blocks("Schedule a nightly backup", PAGE)
-    run_block(publish)
-    lab.fail_back()
-    make_first_backup(name)
-
-
-def restore_backup(lab):
-    """Follow the page, and the example's steps, with the newest dump and the newest uploads."""
-    _, download_files, unpack_files = read_blocks("Back up files", PAGE)
-    download_newest_dump()
-    download_newest_backup(download_files, UPLOADS)
-    run_script(lab, "node1", f"cd {UPLOADS}; echo refunded > invoice; echo newer > .note")
-    node = restore_dump(unpack_files)
-    assert run_script(lab, node, f"ls -A {UPLOADS}; cat {UPLOADS}/invoice") == "invoice\npaid"
-    kept_files = "/srv/active/damaged-*/invoice /srv/active/damaged-*/.note"
-    assert run_script(lab, node, f"cat {kept_files}") == "refunded\nnewer"
+def damage_files(lab, directory):
+    """Overwrite every file, so that a database no longer starts on any node."""
+    script = f"""
+        for file in $(find {directory} -type f); do echo {DAMAGE} > $file || :; done
+        systemctl kill --signal=KILL mariadb 'postgresql@*' || :"""
+    run_script(lab, lab.wait_until_active(*lab.nodes), script)
 
 
 @with_no_lab
 @pytest.mark.sample(None)
-@pytest.mark.parametrize("name", CLIENTS)
-def test_backups_go_on_after_a_failover_and_fill_a_new_cluster(name, tmp_path, monkeypatch):
-    client = CLIENTS[name]
-    install_backup_tools(tmp_path / "tools", monkeypatch)
-    old_lab = create_example_lab(name, tmp_path, monkeypatch)
-    add_settings(old_lab.config, f'directories = ["{UPLOADS}"]')
-    with old_lab.run() as lab, serve_storage(lab, tmp_path / "storage"):
-        insert_rows(lab, client, ROWS)
-        run_script(lab, "node1", f"echo paid > {UPLOADS}/invoice; sync")
-        schedule_backup(lab, name)
+@pytest.mark.parametrize("name", applications.list_names())
+def test_example_is_backed_up_under_load_and_restored_after_damage(name, tmp_path, monkeypatch):
+    lab = create_example_lab(name, tmp_path, monkeypatch)
+    use_azurite = name == "sftp"
+    enable_backups(lab, use_azurite=use_azurite)
+    (directory,) = list_directories(lab)
+    has_dump = Path("dump.sh").exists()
+    client = Client(name)
+    with boot_with_storage(lab, client, tmp_path / "storage", use_azurite=use_azurite):
+        before = list_confirmed(client)
+        with repeat_in_background(client.write, 0.05):
+            busy_id = make_first_backup()
+        assert list_confirmed(client) > before
+        run_block("active-passive backup")
+        rows = client.application.read(LOAD_BALANCER_IP)
+        files = has_dump or run_script(lab, "node1", DESCRIBE_FILES.format(directory))
         assert_no_local_changes()
-        run_script(lab, "node3", "systemctl start backup.service || :")
-        assert len(list_backups()) == 1
+        lab.wait_for("the backup in the status", lambda: lab.fetch_status("node1").get("backup"))
+        assert "last backup" in run_slow_command("status")
 
+        quiet_id = list_backups()[-1]["id"]
+        damage_files(lab, directory)
+        run_block(f"active-passive restore --yes --no-start {quiet_id}")
+        node = stop_service("active-passive stop")
+        assert has_dump or run_script(lab, node, DESCRIBE_FILES.format(directory)) == files
+        assert succeeds(lab, node, f"grep -rqF '{DAMAGE}' /srv/active/cluster-backups/kept")
+        run_block("active-passive start")
+        assert client.application.read(LOAD_BALANCER_IP) == rows
+
+        run_block("active-passive restore --yes --delete-kept")
+        run_block(f"active-passive restore --yes {busy_id}")
+        assert before <= client.application.read(LOAD_BALANCER_IP) <= rows
+    if name == "sftp":
+        run_lab("down")
+        new_lab = ServiceLab(Path.cwd(), lab.suite)
+        with new_lab.run(), serve_storage(new_lab, tmp_path / "storage", use_azurite=use_azurite):
+            restore_into_new_cluster(new_lab, directory, files)
+
+
+def restore_into_new_cluster(lab, directory, files):
+    """Restore the newest backup, and then what the job in the manual of 0.18.0 would save."""
+    backups = list_backups()
+    assert not succeeds(lab, "node1", "systemctl start cluster-backup")
+    lab.wait_for("a warning", lambda: "unit_failed" in lab.list_warning_codes(), SLOW_SECONDS)
+    run_block(f"active-passive restore --yes {backups[-1]['id']}")
+    assert run_script(lab, "node1", DESCRIBE_FILES.format(directory)) == files
+    assert_names(run_slow_command("backup", "--create-repository", code=2), "--take-over")
+    run_block("active-passive backup --take-over")
+
+    run_script(lab, "node1", RECIPE_OF_0_18.format(directory))
+    *older, _, by_recipe = list_backups()
+    assert older == backups
+    damage_files(lab, f"{directory}/accounts")
+    run_block(f"active-passive restore --yes {by_recipe['id']}")
+    assert run_script(lab, "node1", DESCRIBE_FILES.format(directory)) == files
+
+
+@pytest.fixture
+def pausing_lab(tmp_path, monkeypatch):
+    """Return the PostgreSQL example, whose dump and load can be paused, and its client."""
+    lab = create_example_lab("postgresql", tmp_path, monkeypatch)
+    enable_backups(lab)
+    script = Path("dump.sh").read_text().replace("pg_dumpall\n", f"pg_dumpall\n{PAUSE}")
+    Path("dump.sh").write_text(script.replace("# Every server", f"{PAUSE}# Every server"))
+    return lab, Client("postgresql")
+
+
+def crash_during(lab, *arguments):
+    """Power node1 off while a command runs its script there, and return the command's exit code."""
+    run_script(lab, "node1", "touch /srv/active/pause")
+    with start_command(*arguments) as command:
+        lab.wait_for("a pause", lambda: succeeds(lab, "node1", "rm /run/paused"), SLOW_SECONDS)
+        is_open = succeeds(lab, "node1", "ss -Hltn | grep ':5432 '")
+        assert is_open == (arguments[0] == "backup")
         lab.power_off("node1")
+        print(command.stdout.read())
+    return command.returncode
+
+
+@with_no_lab
+def test_failover_during_a_backup_leaves_no_backup_and_blocks_no_other(pausing_lab, tmp_path):
+    lab, client = pausing_lab
+    with boot_with_storage(lab, client, tmp_path / "storage"):
+        first_id = make_first_backup()
+        assert crash_during(lab, "backup")
         successor = lab.wait_until_active("node2", "node3")
-        insert_rows(lab, client, LATER_ROWS)
-        run_script(lab, successor, "systemctl start backup.service")
-        backups = list_backups()
-        assert [backup["hostname"] for backup in backups] == [name, name]
-    run_lab("down")
+        assert [backup["id"] for backup in list_backups()] == [first_id]
+        run_script(lab, successor, "rm /srv/active/pause")
+        run_block("active-passive backup")  # The lock of node1 is still there.
+        assert len(list_backups()) == 2
 
-    new_lab = ServiceLab(Path.cwd(), old_lab.suite)
-    with new_lab.run() as lab, serve_storage(lab, tmp_path / "storage"):
-        assert not succeeds(lab, "node1", "systemctl start backup.service")
-        assert list_backups() == backups
-        lab.wait_for("a warning", lambda: "unit_failed" in lab.list_warning_codes(), SLOW_SECONDS)
-        assert "backup.service has failed" in run_slow_command("status")
 
-        restore_backup(lab)
-        assert client.read(LOAD_BALANCER_IP) == ROWS | LATER_ROWS
+@with_no_lab
+def test_restore_whose_node_crashes_is_finished_on_another_node_and_undone(pausing_lab, tmp_path):
+    lab, client = pausing_lab
+    with boot_with_storage(lab, client, tmp_path / "storage"):
+        backup_id = make_first_backup()
+        saved_rows = client.application.read(LOAD_BALANCER_IP)
+        insert_rows(lab, client.application, {-1})
+
+        assert crash_during(lab, "restore", "--yes", backup_id) == 1
+        run_slow_command("start", code=2)
+        node = stop_service("active-passive stop")
+        assert_names(run_slow_command("start", "--allow-empty", code=2), "restore --undo")
+        run_script(lab, node, "rm /srv/active/pause")
+        run_block(f"active-passive restore --yes {backup_id}")
+        assert client.application.read(LOAD_BALANCER_IP) == saved_rows
+        run_block("active-passive restore --yes --undo")
+        assert client.application.read(LOAD_BALANCER_IP) == saved_rows | {-1}

@@ -4,16 +4,15 @@ import pytest
 
 from deploy.lab import LOAD_BALANCER_IP
 from tests.lab.support.applications import mariadb
-from tests.lab.support.backup_storage import install_backup_tools, serve_storage
+from tests.lab.support.backup_storage import (
+    enable_backups,
+    insert_rows,
+    make_first_backup,
+    serve_storage,
+)
 from tests.lab.support.disk_lab import run_script, succeeds
 from tests.lab.support.example_pages import create_example_lab, read_blocks, run_block
 from tests.lab.support.marks import with_no_lab
-from tests.lab.test_backups import (
-    add_backup_files,
-    download_newest_dump,
-    make_first_backup,
-    restore_dump,
-)
 from tests.lab.test_certificates import (
     build_expiry_script,
     configure_certificate,
@@ -21,7 +20,6 @@ from tests.lab.test_certificates import (
     read_verify_command,
     wait_for_certificate,
 )
-from tests.lab.test_example_restores import insert_rows
 
 pytestmark = pytest.mark.long
 
@@ -30,11 +28,10 @@ DOMAIN = "db.example.com"
 
 @with_no_lab
 def test_mariadb_fails_over_and_is_backed_up_after_its_certificate_expires(tmp_path, monkeypatch):
-    install_backup_tools(tmp_path / "tools", monkeypatch)
     lab = create_example_lab("mariadb", tmp_path, monkeypatch)
     issue_certificate(DOMAIN)
     configure_certificate(lab, "mariadb")
-    add_backup_files(lab, "mariadb")
+    enable_backups(lab)
     verify = read_verify_command("mariadb")
     # This client encrypts its connection, but does not verify the server.
     client = (*mariadb.CLIENT_COMMAND, "--skip-ssl-verify-server-cert")
@@ -57,11 +54,10 @@ def test_mariadb_fails_over_and_is_backed_up_after_its_certificate_expires(tmp_p
         insert_rows(lab, mariadb, {3})
         (dump_by_hand,) = read_blocks("Make a dump")
         run_block(dump_by_hand)
-        make_first_backup("mariadb")
+        backup_id = make_first_backup()
 
         insert_rows(lab, mariadb, {4})
         lab.power_on("node1")
         lab.fail_back()
-        download_newest_dump()
-        restore_dump()
+        run_block(f"active-passive restore --yes {backup_id}")
         assert mariadb.read(LOAD_BALANCER_IP) == {1, 2, 3}

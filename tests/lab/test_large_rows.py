@@ -4,16 +4,14 @@ import pytest
 
 from deploy.lab import LOAD_BALANCER_IP
 from tests.lab.support.applications import mariadb
-from tests.lab.support.backup_storage import install_backup_tools, serve_storage
+from tests.lab.support.backup_storage import (
+    enable_backups,
+    insert_rows,
+    make_first_backup,
+    serve_storage,
+)
 from tests.lab.support.example_pages import create_example_lab, read_blocks, run_block
 from tests.lab.support.marks import with_no_lab
-from tests.lab.test_backups import (
-    add_backup_files,
-    download_newest_dump,
-    make_first_backup,
-    restore_dump,
-)
-from tests.lab.test_example_restores import insert_rows
 
 pytestmark = pytest.mark.long
 
@@ -49,9 +47,8 @@ def restore_one_table():
 
 @with_no_lab
 def test_rows_of_13_and_20_mb_come_back_from_the_nightly_backup(tmp_path, monkeypatch):
-    install_backup_tools(tmp_path / "tools", monkeypatch)
     lab = create_example_lab("mariadb", tmp_path, monkeypatch)
-    add_backup_files(lab, "mariadb")
+    enable_backups(lab)
     with lab.run(), serve_storage(lab, tmp_path / "storage"):
         insert_rows(lab, mariadb, {1})
         run_sql(FILL_SQL)
@@ -60,11 +57,10 @@ def test_rows_of_13_and_20_mb_come_back_from_the_nightly_backup(tmp_path, monkey
         limit = run_sql("SELECT @@max_allowed_packet")
         (dump_by_hand,) = read_blocks("Make a dump")
         run_block(dump_by_hand)
-        make_first_backup("mariadb")
+        backup_id = make_first_backup()
 
         run_sql("DROP TABLE document")
-        download_newest_dump()
-        restore_dump()
+        run_block(f"active-passive restore --yes {backup_id}")
         assert mariadb.read(LOAD_BALANCER_IP) == {1}
         assert run_sql(DESCRIBE_SQL) == rows
         assert run_sql("SELECT @@max_allowed_packet") == limit

@@ -142,12 +142,20 @@ def create_alembic_lab(tmp_path, monkeypatch):
     return lab
 
 
+def load_dump_by_hand(directory):
+    """Load backup.sql by the steps of docs/stop.md, and return the node that has the data."""
+    page = CHECKOUT / "docs/stop.md"
+    _, move_aside, load_dump, _ = read_blocks("Stop the service to restore its data", page)
+    node = stop_service("active-passive stop")
+    for block in (move_aside.replace("var-lib-postgresql", directory), load_dump):
+        run_block(block.replace("node1", node))
+    return node
+
+
 def restore_dump_and_migrate(lab, query_command):
-    """Restore backup.sql by the example's steps. Return what a query shows after `start`."""
-    stop, move_aside, _, start_empty_server, load_dump, start = read_blocks("Restore a backup")
-    node = stop_service(stop)
-    for block in (move_aside, start_empty_server, load_dump, start):
-        run_block(block, node)
+    """Restore backup.sql into PostgreSQL. Return what a query shows after `start`."""
+    load_dump_by_hand("var-lib-postgresql")
+    run_block("active-passive start")
     return run_script(lab, lab.wait_until_active(*lab.nodes), query_command)
 
 
@@ -326,15 +334,14 @@ def test_migration_goes_on_after_a_tool_has_recorded_its_failure_in_mariadb(tmp_
         wait_for_page(lab, "second 200")
 
         # This dump has the mark of the failure, so the restored data is not migrated unasked.
-        stop, move_aside, _, start_empty_server, load_dump, start = read_blocks("Restore a backup")
         migrate = "active-passive shell NODE -- systemctl start migrate.service"
-        node = stop_service(stop)
-        for block in (move_aside, start_empty_server, load_dump, f"! {migrate}"):
-            run_block(block, node)
+        node = load_dump_by_hand("var-lib-mysql")
+        run_script(lab, node, "systemctl start mariadb")
+        run_block(f"! {migrate}", node)
         run_block(find_clear_command().replace("shell active", "shell NODE"), node)
         run_block(migrate, node)
         assert run_script(lab, node, f"mariadb --skip-ssl -N billing -e '{PRICE}'") == "200"
-        run_block(start)
+        run_block("active-passive start")
         wait_for_page(lab, "second 200")
 
 

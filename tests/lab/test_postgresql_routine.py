@@ -4,18 +4,15 @@ import os
 import pty
 import subprocess
 import sys
-import time
 
 import pytest
 
-from tests.docs.support.documents import DOCS_DIR
 from tests.lab.support.cluster import CHECKOUT
 from tests.lab.support.disk_lab import SLOW_SECONDS, run_script, wait_until_covered
 from tests.lab.support.example_pages import (
     create_example_lab,
     read_blocks,
     run_block,
-    stop_service,
 )
 from tests.lab.support.local_changes import assert_no_local_changes
 from tests.lab.support.marks import with_no_lab
@@ -45,30 +42,13 @@ def log_in(node):
 
 
 def restore_one_table(lab):
-    started_at = run_sql(lab, "SELECT pg_postmaster_start_time()")
-    (dump,) = read_blocks("Make a dump")
+    """Follow the page with the lab as both clusters. The table is lost between the two commands."""
+    (block,) = read_blocks("Restore one table")
+    dump, load = block.replace("NAME", "lab").split("&&\n")
     run_block(dump)
+    run_block(f"! {load}")
     run_sql(lab, "DROP TABLE customer")
-    for block in read_blocks("Restore into a temporary instance"):
-        run_block(block)
-        assert "different units" not in run_slow_command("status")
-    assert run_sql(lab, "SELECT count(*) FROM customer") == "1000\n"
-    assert run_sql(lab, "SELECT pg_postmaster_start_time()") == started_at
-
-
-def restore_one_database(lab):
-    dump, restore = read_blocks("Dump one PostgreSQL database", DOCS_DIR / "backups.md")
-    run_block(dump.replace("billing", "app"))
-    run_sql(lab, "TRUNCATE customer")
-    node = stop_service("active-passive stop")
-    run_script(lab, node, "systemctl start postgresql@17-main")
-    run_block(restore.replace("billing", "app"), node)
-    time.sleep(1)  # The name of a kept database has the time in whole seconds.
-    run_block(restore.replace("billing", "app"), node)
-    run_block("active-passive start")
-    names = run_sql(lab, "SELECT datname FROM pg_database ORDER BY datname").split()
-    original, _ = (name for name in names if name.startswith("app_"))
-    assert run_sql(lab, "SELECT count(*) FROM customer", original) == "0\n"
+    run_block(load)
     assert run_sql(lab, "SELECT count(*) FROM customer") == "1000\n"
 
 
@@ -82,7 +62,6 @@ def test_partial_restores_work_and_an_instance_on_one_node_is_noticed(tmp_path, 
         run_sql(lab, "CREATE DATABASE app", "postgres")
         run_sql(lab, FILL)
         restore_one_table(lab)
-        restore_one_database(lab)
         assert_no_local_changes()
 
         run_script(lab, "node1", "pg_createcluster --start 17 second; systemctl daemon-reload")

@@ -20,6 +20,7 @@ from agent.version.install.accounts import (
     record_new_accounts,
 )
 from agent.version.install.apache import free_port_80, restart_apache, restore_apache_on_failure
+from agent.version.install.backup_tools import validate_restic
 from agent.version.install.confinement import render_confinement_files
 from agent.version.install.cron import convert_cron_files
 from agent.version.install.cron_daemon import start_cron, validate_cron_users
@@ -219,6 +220,7 @@ def configure_service(
     create_local_directories(service.local_directories, units)
     create_placeholder_directories(placeholders, service.directories)
     validate_check_command(service.check)
+    validate_restic(service)
     with warn_if_proven():
         refuse_unlisted_places(ROOT, service)
     restart_apache(service)

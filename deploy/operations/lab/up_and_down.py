@@ -74,6 +74,7 @@ from deploy.operations.lab.differences import (
 from deploy.operations.lab.memory_limit import validate_lab_has_room
 from deploy.operations.lab.rollout import LabMonitor
 from deploy.publishing import ReleaseChange, ReleaseReview, review_agent, review_and_publish
+from deploy.release.backup_job import add_backup_job
 from deploy.release.edit import (
     build_agent,
     build_first_release,
@@ -271,7 +272,7 @@ def provide_packages(lab: Lab, names: Sequence[str]) -> None:
 def provide_service_packages(lab: Lab, service: Service) -> None:
     """Offer the packages of a `[service]` table to the lab's nodes, or raise `CommandError`."""
     try:
-        provide_packages(lab, service.packages)
+        provide_packages(lab, add_backup_job(service).packages)
     except CommandError as error:
         raise service.config.make_error(str(error), "packages") from error
 

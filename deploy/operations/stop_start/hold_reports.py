@@ -57,6 +57,8 @@ class HoldState(NamedTuple):
     mount_units: Annotated[tuple[str, ...], "mount_units"] = ()  # These are part of the service.
     installed_hash: Annotated[str, "installed_hash"] = ""  # The end of the version's name.
     has_files: Annotated[Mapping[str, bool], "has_files"] = {}  # This has each mounted directory.
+    # This is None if the node does not have the shared disk.
+    is_restore_unfinished: Annotated[bool | None, "restore_unfinished"] = None
 
 
 class NodeReport(NamedTuple):

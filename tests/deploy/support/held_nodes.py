@@ -78,6 +78,7 @@ class HeldNodes:
         self.data_user = ""
         self.directories = ["/data"]
         self.has_files = {}  # This has each directory that the active node has mounted.
+        self.is_restore_unfinished = None  # The active node reads this from the shared disk.
         self.failure = None  # The node on which the published version has failed.
         self.failed_application = None  # A new publication of that version ends the failure.
         self.started_status = {}  # What the node reports on which the service has started.
@@ -284,6 +285,9 @@ class HeldNodes:
             "recorded_units": [],
             "directories": self.directories,
             "has_files": self.has_files if name == self.find_active_node() else {},
+            "restore_unfinished": (
+                self.is_restore_unfinished if name == self.find_active_node() else None
+            ),
             "installed_hash": "" if node.installed == HALF_INSTALLED else node.installed[-8:],
         }
 

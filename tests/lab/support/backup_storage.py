@@ -1,36 +1,75 @@
-"""Stand in for Azure Blob Storage with a WebDAV server on the operator's computer.
+"""Stand in for Azure Blob Storage with a server on the operator's computer.
 
-restic reaches both through rclone. The operator's restic and rclone are the nodes' packages.
+restic reaches both Azurite and a WebDAV server through rclone, which is the nodes' package.
 """
 
-import os
+import json
+import re
 import socket
 import subprocess
 from contextlib import contextmanager, suppress
+from pathlib import Path
 
-from deploy.lab import OPERATOR_IP, package_cache
+import pytest
+
+from deploy.lab import LOAD_BALANCER_IP, OPERATOR_IP, package_cache
+from deploy.release.backup_job import BACKUP_TOOLS
 from tests.lab.support.cluster import run_and_check
 from tests.lab.support.defaults import SUITE
+from tests.lab.support.disk_lab import SLOW_SECONDS
+from tests.lab.support.example_pages import add_settings, run_block
+from tests.support.azurite import ACCOUNT, AZURITE, KEY
 
-BACKUP_TOOLS = ("restic", "rclone")
 PORT = 9000
+WEBDAV_VARIABLES = f"""\
+RESTIC_REPOSITORY=rclone::webdav:restic
+RESTIC_PASSWORD=sesame
+RCLONE_WEBDAV_URL=http://{OPERATOR_IP}:{PORT}/
+"""
+AZURITE_VARIABLES = f"""\
+RESTIC_REPOSITORY=rclone::azureblob:restic
+RESTIC_PASSWORD=sesame
+RCLONE_AZUREBLOB_ACCOUNT={ACCOUNT}
+RCLONE_AZUREBLOB_KEY={KEY}
+RCLONE_AZUREBLOB_USE_EMULATOR=true
+RCLONE_AZUREBLOB_ENDPOINT=http://{OPERATOR_IP}:{PORT}/{ACCOUNT}
+"""
 
 
-def install_backup_tools(directory, monkeypatch):
-    """Unpack restic and rclone into a directory, and put them on the PATH."""
-    for name in BACKUP_TOOLS:
-        (package,) = package_cache.get_cache_path(SUITE, BACKUP_TOOLS).glob(f"{name}_*.deb")
-        run_and_check(["dpkg-deb", "--extract", package, directory])
-    monkeypatch.setenv("PATH", f"{directory}/usr/bin:{os.environ['PATH']}")
-    monkeypatch.setenv("RESTIC_CACHE_DIR", str(directory / "cache"))
-    monkeypatch.setenv("NO_PROXY", OPERATOR_IP)
+def enable_backups(lab, *, use_azurite=False):
+    """Add the secret to an example, and remove the comment signs from its table."""
+    lab.config.with_name("restic.env").write_text(
+        AZURITE_VARIABLES if use_azurite else WEBDAV_VARIABLES
+    )
+    settings, heading, table = lab.config.read_text().partition("#[backup]")
+    lab.config.write_text(settings + re.sub("(?m)^#", "", heading + table))
+    add_settings(lab.config, 'secrets = ["restic.env"]')
 
 
-def redirect_to_webdav(environment_file):
-    """Return the text of the manual's restic.env, with the WebDAV server in place of Azure."""
-    assert ":azureblob:" in environment_file
-    text = environment_file.replace(":azureblob:", ":webdav:")
-    return f"{text}RCLONE_WEBDAV_URL=http://{OPERATOR_IP}:{PORT}/\n"
+def list_backups():
+    """Return what `backup list` knows about the backups, oldest first."""
+    run_block("active-passive backup list --json > backups.json")
+    return json.loads(Path("backups.json").read_text())["backups"]
+
+
+def make_first_backup():
+    """Create the repository, make a backup, and return its ID."""
+    run_block("active-passive backup --create-repository")
+    return list_backups()[-1]["id"]
+
+
+def insert_rows(lab, client, numbers):
+    """Store the numbers through the load balancer, once the database accepts a client."""
+
+    def has_written():
+        with suppress(subprocess.SubprocessError):
+            client.write(LOAD_BALANCER_IP, min(numbers))
+            return True
+        return False
+
+    lab.wait_for("a first row", has_written, SLOW_SECONDS)
+    values = ", ".join(f"({number})" for number in numbers)
+    client.run_sql(LOAD_BALANCER_IP, f"INSERT INTO number VALUES {values}", 20)  # noqa: S608
 
 
 def is_listening():
@@ -39,12 +78,24 @@ def is_listening():
     return False
 
 
+def build_server_command(directory, use_azurite):
+    if use_azurite:
+        if not AZURITE.exists():
+            pytest.skip("needs Azurite, which tests/run.sh installs where there is npm")
+        options = ["--disableTelemetry", "--silent", "--skipApiVersionCheck", "--loose"]
+        address = ["--blobHost", OPERATOR_IP, "--blobPort", str(PORT)]
+        return [AZURITE, *options, *address, "--location", directory / "data"]
+    (package,) = package_cache.get_cache_path(SUITE, BACKUP_TOOLS).glob("rclone_*.deb")
+    run_and_check(["dpkg-deb", "--extract", package, directory / "tools"])
+    rclone = directory / "tools/usr/bin/rclone"
+    return [rclone, "serve", "webdav", f"--addr={OPERATOR_IP}:{PORT}", directory / "data"]
+
+
 @contextmanager
-def serve_storage(lab, directory):
+def serve_storage(lab, directory, *, use_azurite=False):
     """Serve a directory to the nodes of a running lab."""
-    directory.mkdir(exist_ok=True)
-    command = ["rclone", "serve", "webdav", f"--addr={OPERATOR_IP}:{PORT}", directory]
-    with subprocess.Popen(command) as server:
+    (directory / "data").mkdir(parents=True, exist_ok=True)
+    with subprocess.Popen(build_server_command(directory, use_azurite)) as server:
         try:
             lab.wait_for("the storage listens", is_listening)
             yield

@@ -35,7 +35,7 @@ def read(address):
 
 
 def check(cluster):
-    """Check that all units run on one node. test_shop_restore.py has the README's restore."""
+    """Check that all units run on one node."""
     units = ("shop", "service-check", "worker", "nginx", "postgresql", "nightly.timer")
     cluster.shell("node1", "systemctl", "is-active", *units)
     assert "inactive\n" * len(units) == query_unit_states(cluster, "node3", units)

@@ -1,0 +1,1 @@
+"""`backup.py`, which saves the shared directories with restic, and restores them."""
