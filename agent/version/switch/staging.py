@@ -203,6 +203,10 @@ class BuildComparison:
         added = missing | (self.hidden & self.parents)
         created = recorded.difference(obsolete) | select_own_subdirectories(self.service, added)
         self.plan_state_file(SUBDIRECTORIES_STATE_FILE, {"created": sorted(created)})
+        # A directory of single files is in no record, but has to make way for a file or a link.
+        emptied = list_parent_directories(self.old_records.keys() - self.build.keys())
+        taken = tuple(f"{name}/" for name in emptied if name in self.build)
+        obsolete += [name for name in emptied if f"{name}/".startswith(taken)]
         return {
             "new": [self.prefix + name for name in obsolete],
             "old": [self.prefix + name for name in added],
