@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from agent.data.mount_table import read_mount_table
-from agent.util.files import sync_directory, write_atomic
+from agent.util.files import remove_path, sync_directory, write_atomic
 from agent.util.paths import SWITCH_WORK_NAME, Paths
 from agent.util.programs import run_program
 from agent.version.install.subdirectories import remove_unused_directory
@@ -125,6 +125,8 @@ def exchange_files(journal: Journal, side: Side, on_progress: Callable[[], objec
             spare = Path(f"{slot}.next")
             spare.unlink(missing_ok=True)
             os.link(f"{slot}.{side}", spare, follow_symlinks=False)
+            if side == "old" and Path(path).is_dir() and not Path(path).is_symlink():
+                remove_path(Path(path))  # The new version has written there. This sets that aside.
             spare.replace(path)
 
 
