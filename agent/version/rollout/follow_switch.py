@@ -98,6 +98,12 @@ class SwitchDirector:
         return bool(self.order.is_open and is_permitted)
 
     @property
+    def may_have_changed_files(self) -> bool:
+        """Return whether a node with an open order may no longer have its proven version."""
+        has_journal = self.paths.switch_journal.exists()
+        return self.has_touched_service or has_journal or self.has_new_version
+
+    @property
     def is_restarting(self) -> bool:
         """Return whether units may be starting that have not been seen to serve."""
         is_settled = self.report.phase == SwitchPhase.SERVING and self.order.verdict != Verdict.UNDO
@@ -120,7 +126,7 @@ class SwitchDirector:
             has_passed = order.term and order.verdict in (Verdict.PASSED, Verdict.KEEP)
             if has_passed and not self.report.problem:
                 return status._replace(proven_version=order.version)
-            if self.has_touched_service or self.paths.switch_journal.exists():
+            if self.may_have_changed_files:
                 return status._replace(proven_version=UNPROVEN_VERSION)
         elif order.problem and is_about_current_step and step.state == RolloutState.SWITCHING:
             # Commands stop waiting at an error, so it is reported only after the undoing.

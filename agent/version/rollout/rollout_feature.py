@@ -264,7 +264,7 @@ class RolloutFeature(FitnessCheck):
         state = self.state
         entries: dict[str, Any] = {"application": state.proven_version or "", "application_due": ""}
         if self.switch.order.is_open:
-            if self.switch.has_touched_service or self.paths.switch_journal.exists():
+            if self.switch.may_have_changed_files:
                 entries["application"] = ""
             return entries | {"application_due": self.switch.describe_progress()}
         with contain(ROLLOUT_TASK):
