@@ -25,6 +25,7 @@ from agent.update.render_files import (
 )
 from agent.util.json_codec import to_json
 from agent.util.paths import Paths
+from agent.version.switch.restart import GATE_UNIT
 from deploy.cluster.settings import Settings
 from tests.support.packaging import run_command
 from tests.support.systemd_analyze import skip_without_systemd_analyze
@@ -315,7 +316,7 @@ def test_needrestart_skips_cluster_units_but_not_apache():
     """needrestart reads this file as Perl."""
     conf = Path(__file__).parents[3] / "agent/templates/needrestart.conf"
     services = [name for name in UNITS if name.endswith(".service")]
-    ours = [*services, "keeper-7.service", INSTALLER_UNIT]
+    ours = [*services, "keeper-7.service", GATE_UNIT, INSTALLER_UNIT]
     names = [*ours, "apache2.service", "apache2@bootstrap.service", "installer.service"]
     script = "our %nrconf; do shift or die; @out = @{$nrconf{blacklist_rc}}; "
     script += "for $n (@ARGV) { print qq($n ) unless grep { $n =~ /$_/ } @out }"
