@@ -22,6 +22,7 @@ ORDER = ("node1", "node2", "node3")
 
 LOST = "it lost the role before it had served for long enough"
 DRAINED = "it was drained before it had served with it"
+INTERRUPTED = AGENT.SWITCH_INTERRUPTED
 AWAITS = "it waits for the unreachable node node2"
 
 NODES = {  # The marker fields that each phrase sets.
@@ -52,6 +53,10 @@ NODES = {  # The marker fields that each phrase sets.
     "is to get a new agent": {
         "pending_update": AGENT.PendingUpdate("build", "new", AGENT.AGENT_UPDATE_REASON)
     },
+    "can switch": {"can_switch": True},
+    "is switching": {"proven_version": "", "is_switching": True},
+    "has passed in place": {"proven_version": "two", "is_switching": True},
+    "has undone it": {"can_switch": True, "application_error": "web.service failed"},
     "has not read that": {"rollout_step": AGENT.RolloutStep()},
 }
 SERVICES = {
@@ -118,7 +123,8 @@ def describe_next_step(last, situation, agent=AGENT):
         AGENT.Observation(9.0, 1000.0, True, service=service),
         {name: make_marker(name, **what) for name, what in nodes.items()},
     )
-    state = AGENT.ElectionState("", 0.0, role="serving", term=TERM)
+    rank = AGENT.Rank(AGENT.Tier.NORMAL, 0, 0)
+    state = AGENT.ElectionState("", 0.0, role="serving", term=TERM, rank=rank)
     wanted = AGENT.PublishedVersion("two", "")
     defaults = make_release(2, application=wanted, **release_fields)
     cycle_result = AGENT.CycleResult(state, context, view, AGENT.parse_reason("it is active"))
@@ -291,6 +297,56 @@ ROWS = [
         "node2 is drained",
         f"failed node2: {DRAINED}",
     ),
+    # A trial in place has the conditions of any trial, and needs a peer with a good version.
+    ("nothing", "I can switch", "switches node1"),
+    ("waits", "I can switch, node3 is away", "switches node1"),
+    ("publishes again", "I can switch", "switches node1"),
+    ("nothing", "I can switch, node2 is at it, node3 is at it", "sets up node2"),
+    ("nothing", "I can switch, node2 is drained, node3 is at it", "sets up node3"),
+    (
+        "nothing",
+        "I can switch, node3 has an old agent",
+        "waits: the agent must be updated on all nodes first",
+    ),
+    (
+        "nothing",
+        "I can switch, I am to get a new agent, node2 has the new agent, node3 is away",
+        "sets up node2",
+    ),
+    (
+        "nothing",
+        "I can switch, I am on trial with its agent",
+        "waits: an update on node1 is still in its trial period",
+    ),
+    (
+        "nothing",
+        "I can switch, maintenance is on",
+        "waits: the cluster is in maintenance mode",
+    ),
+    (
+        "nothing",
+        "I can switch, service is stopped by hand",
+        "waits: a unit of the service was stopped manually on the active node",
+    ),
+    ("switches node1", "I can switch", "-"),
+    ("switches node1", "I am switching", "-"),
+    ("switches node1", "I have passed in place", "proven node2"),
+    ("switches node1", "I have undone it", "failed node1: web.service failed"),
+    ("switches node1", "I have one", "sets up node2"),  # node1 needs the installer.
+    (
+        "switches node1, long ago",
+        "I am switching",
+        "failed node1: the deploy in place did not end in time",
+    ),
+    # It has only one attempt.
+    ("switches node2, in an earlier term", "I can switch", f"failed node2: {INTERRUPTED}"),
+    ("switches node1, in an earlier term", "I can switch", f"failed node1: {INTERRUPTED}"),
+    ("switches node2, in an earlier term", "node2 is away", f"failed node2: {INTERRUPTED}"),
+    ("switches node2, in an earlier term", "node2 has two", "proven node3"),
+    # Another version waits for the undoing.
+    ("switches node1, another version", "I am switching, node2 has two", "-"),
+    ("waits", "I am switching, node2 has two", "waits: the last trial is being undone"),
+    ("switches node1, another version", "I can switch", "switches node1"),
     # Updating the other nodes.
     ("proven node2", "I have two", "-"),
     ("proven node2", "I have two, node2 has two", "proven node3"),
