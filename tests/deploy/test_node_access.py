@@ -3,6 +3,7 @@
 tests/lab/test_team.py runs these commands against a real sshd.
 """
 
+import io
 import json
 import subprocess
 
@@ -52,6 +53,14 @@ def test_arguments_pass_the_login_shell_and_sudo_as_text(user_id, tmp_path):
 def test_unreachable_node_is_explained(public_ip, cause):
     access = NodeAccess({"node1": {"public_ip": public_ip, "private_ip": "10.0.0.4"}})
     assert cause in access.explain_failure("node1", 255, None)
+
+
+def test_untrusted_host_key_is_not_taken_for_a_node_that_is_down():
+    access = NodeAccess({"node1": {"public_ip": "192.0.2.1", "private_ip": "10.0.0.4"}})
+    errors = io.BytesIO(b"Host key for 192.0.2.1 has changed.\r\nHost key verification failed.\r\n")
+    message = access.explain_failure("node1", 255, errors)
+    assert "ssh-keygen -R 192.0.2.1" in message
+    assert "down" not in message
 
 
 @pytest.mark.parametrize(

@@ -165,6 +165,13 @@ class NodeAccess:
         if exit_code != EXIT_SSH_FAILED:
             return f"Could not run a command as root on {name} ({detail})."
         entry = self.nodes[name]
+        if last_line == "Host key verification failed":
+            address = entry["public_ip"]
+            return (
+                f"ssh does not trust the host key of {name} at {address}. If the VM was replaced,"
+                f" first run `ssh-keygen -R {address}`. To accept the key, run `ssh {address}` at a"
+                " terminal."
+            )
         if entry["public_ip"] == entry["private_ip"]:
             route = (
                 "The node has no public address, so connect from its network, or set ProxyJump in"
