@@ -48,6 +48,14 @@ def test_success_is_not_claimed_below_a_warning_or_advice(run_check, line):
     assert result.output.splitlines() == ["node2:", f"  {line}"]
 
 
+def test_service_that_starts_nowhere_fails_the_check(cluster, run_check):
+    """The node whose turn it is has mounted the shared disk."""
+    cluster.set_status("node1", "passive", disk_used_percent=5)
+    result = run_check(SUCCESS, SUCCESS, SUCCESS)
+    assert result.exit_code == 2
+    assert "No problems" not in result.output
+
+
 def test_each_problem_is_listed_with_the_nodes_that_have_it(run_check):
     full = "echo 'loader.py: the disk is full' >&2"
     advice = r"printf 'Advice: share\n  /var/\033[2Ja\n'"
