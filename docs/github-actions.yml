@@ -47,7 +47,7 @@ jobs:
             exit 1
           fi
 
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           path: service
           persist-credentials: false
@@ -56,7 +56,7 @@ jobs:
         working-directory: service
         run: echo "Replace this with the commands that build your service, if it needs any."
 
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           repository: ${{ env.TOOL_REPOSITORY }}
           ref: ${{ env.TOOL_COMMIT }}
@@ -85,7 +85,7 @@ jobs:
           ssh-keygen -y -f "$RUNNER_TEMP/key" > "$RUNNER_TEMP/key.pub"
 
       # Sign in after the build, because GitHub's token for Azure expires within minutes.
-      - uses: azure/login@v2
+      - uses: azure/login@v3
         with:
           client-id: ${{ vars.AZURE_CLIENT_ID }}
           tenant-id: ${{ vars.AZURE_TENANT_ID }}

@@ -45,6 +45,8 @@ require("express")().get("/", (_, response) => response.send(`express on ${name}
 User=api
 WorkingDirectory=/opt/api
 Environment=PYTHONPATH=vendor
+CacheDirectory=api
+Environment=PYTHONPYCACHEPREFIX=/var/cache/api
 ExecStart=/usr/bin/python3 vendor/bin/gunicorn --bind :8081 api:app
 """,
     "api/api.py": """\
@@ -87,4 +89,5 @@ def test_builds_of_npm_and_pip_are_rolled_out_and_fail_over(tmp_path):
         successor = lab.wait_until_active("node2", "node3")
         wait_for_answer(lab, 8080, f"express on {successor}")
         wait_for_answer(lab, 8081, f"bottle on {successor}")
+        assert any((lab.get_root(successor) / "var/cache/api/opt/api").rglob("bottle*.pyc"))
         assert {"file_edited", "write_failed"}.isdisjoint(lab.list_warning_codes(successor))
