@@ -174,9 +174,12 @@ def build_service_files(
         operator_files.files[path] = operator_files.store(
             path.rpartition("/")[2], [content], reserved_names
         )
-    validate_migration_wiring(operator_files, setup_files)
-    refuse_changing_rabbitmq_name(service, mistakes.configuration.values())
-    refuse_declared_places(operator_files, has_disk=bool(settings.disk_gib))
+    with mistakes.defer_refusal():
+        validate_migration_wiring(operator_files, setup_files)
+    with mistakes.defer_refusal():
+        refuse_changing_rabbitmq_name(service, mistakes.configuration.values())
+    with mistakes.defer_refusal():
+        refuse_declared_places(operator_files, has_disk=bool(settings.disk_gib))
     setup_parts = SpooledFiles(setup_files)
     parts = cut_into_parts(operator_files.contents, operator_files.list_landmarks())
     parts |= cut_into_parts(setup_parts)
@@ -232,9 +235,11 @@ def build_version_files(
     """
     mistakes = LikelyMistakes(settings.file)
     files = collect_files(settings, mistakes)
+    with mistakes.defer_refusal():
+        validate_unit_files(settings.service, mistakes.configuration)
+    with mistakes.defer_refusal():
+        refuse_escaping_containers(settings.service, mistakes.configuration, mistakes.destinations)
     mistakes.refuse_certain_ones()
-    validate_unit_files(settings.service, mistakes.configuration)
-    refuse_escaping_containers(settings.service, mistakes.configuration, mistakes.destinations)
     files = add_secret_names(files, settings.secrets)
     for warning in mistakes.list_warnings():
         warn(warning)

@@ -99,23 +99,32 @@ def parse_cron_job(line: str, location: str) -> re.Match[str]:
     return job
 
 
+def number_crontab_lines(text: str) -> list[tuple[int, str]]:
+    """Return the lines of a crontab with their numbers, except for blank lines and comments."""
+    lines = enumerate(map(str.lstrip, text.split("\n")), start=1)
+    return [(number, line) for number, line in lines if line and not line.startswith("#")]
+
+
 def convert_crontab(path: str, text: str) -> dict[str, str]:
     """Return the text of a crontab that calls the launcher, and of its jobs' scripts, by path."""
     scripts = {}
     lines = []
+    mistakes = []
     # The launcher runs as root, so variables such as BASH_ENV must reach only the jobs.
     variables = {"SHELL": "/bin/sh"}
     if path == SYSTEM_CRONTAB:
         lines.append("PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
-    for number, line in enumerate(map(str.lstrip, text.split("\n")), start=1):
-        if not line or line.startswith("#"):
-            continue
+    for number, line in number_crontab_lines(text):
         if variable := CRON_VARIABLE_PATTERN.fullmatch(line):
             variables[variable[1]] = variable[3]
             if variable[1] in CRON_MAIL_VARIABLES:
                 lines.append(line)
             continue
-        job = parse_cron_job(line, f"line {number} of {path}")
+        try:
+            job = parse_cron_job(line, f"line {number} of {path}")
+        except RefusalError as error:
+            mistakes.append(str(error))
+            continue
         if "MAILTO" not in variables:
             lines.append(f"MAILTO={job['user']}")
         if path == SYSTEM_CRONTAB and NODE_JOB_PATTERN.search(line):
@@ -125,6 +134,8 @@ def convert_crontab(path: str, text: str) -> dict[str, str]:
         scripts[script] = render_cron_job(job["command"], variables)
         launch = shlex.join([CRON_LAUNCHER_PATH, job["user"], script])
         lines.append(f"{job['schedule']} root exec {launch}{job['input'] or ''}")
+    if mistakes:
+        raise make_cron_refusal(". Also, ".join(mistakes))
     if not scripts:
         return {}
     return {**scripts, path: CRON_FILE_HEADER + "".join(f"{line}\n" for line in lines)}

@@ -4,6 +4,7 @@ import json
 import re
 import stat
 from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import Enum
 from pathlib import Path
 from typing import NamedTuple
@@ -157,6 +158,15 @@ class LikelyMistakes:
         # These files can be judged only together with others, by `review_configuration`.
         self.configuration: dict[str, bytes] = {}
         self.destinations: dict[str, str] = {}  # This has the same keys.
+        self.refusals: list[str] = []
+
+    @contextmanager
+    def defer_refusal(self) -> Iterator[None]:
+        """Keep a `CommandError` of the block for later, so that one run names all needed edits."""
+        try:
+            yield
+        except CommandError as error:
+            self.refusals.append(str(error))
 
     def check_file(self, file: ShippedFile, content: bytes) -> None:
         """Examine a file, given its content."""
@@ -172,10 +182,11 @@ class LikelyMistakes:
             self.destinations[file.path] = file.destination
 
     def refuse_certain_ones(self) -> None:
-        """Raise `CommandError` if a file would certainly be exposed or overwritten."""
+        """Raise `CommandError` for the deferred refusals, and for exposed or overwritten files."""
         refused = [*CERTAIN_MISTAKES, *([Mistake.OWNER_ONLY] if self.has_readable_file else [])]
-        if found := [mistake for mistake in refused if mistake in self.files]:
-            raise CommandError("\n".join(map(self.describe, found)))
+        found = [self.describe(mistake) for mistake in refused if mistake in self.files]
+        if found or self.refusals:
+            raise CommandError("\n".join([*found, *self.refusals]))
 
     def list_warnings(self) -> Iterator[str]:
         """Yield one warning for each kind of mistake."""
