@@ -4,7 +4,7 @@ import posixpath
 import re
 from collections.abc import Iterator, Mapping
 from fnmatch import fnmatchcase
-from functools import cache
+from functools import cache, cached_property
 from pathlib import PurePosixPath
 
 from agent.data.listed_places import EVERYWHERE, is_inside_any
@@ -66,6 +66,14 @@ class VersionUnits:
             if is_wrapper and kept in self.units.list_words(name, "PartOf"):
                 return True
         return False
+
+    def is_file_of_restarted_unit(self, path: str) -> bool:
+        """Return whether a path is the file or a drop-in of a service that certainly restarts."""
+        match = UNIT_FILE_PATTERN.fullmatch(path)
+        if not match or match[1] not in self.names or match[1] in self.kept:
+            return False
+        # `keep_running` may know any other unit by an alias.
+        return match[1] in self.service.units or f"{UNIT_DIR}/{match[1]}" in self.files.node_files
 
     def list_values(self, name: str, *keys: str) -> list[str]:
         """Return the values of a unit's settings without prefixes. An empty one clears a list."""
@@ -129,6 +137,12 @@ class VersionUnits:
         tree = next(filter(path.startswith, BUILD_TREES))
         return self.find_user_of_part(tree + path.removeprefix(tree).partition("/")[0])
 
+    @cached_property
+    def files_with_fixed_paths(self) -> list[str]:
+        """The files that mention systemd's directory of credentials. This reads the whole build."""
+        read = self.files.read_node_file
+        return [path for path in self.files.node_files if b"/run/credentials/" in read(path)]
+
     def describe_credentials(self, name: str) -> str:
         """Return whether a unit's later commands need credentials, and where they look for them."""
         commands = self.list_values(name, *LATER_COMMAND_PROPERTIES)
@@ -138,7 +152,8 @@ class VersionUnits:
         if has_fixed_credential_path("\n".join(map(join_unit_lines, self.units.files[name]))):
             return "fixed in the unit"
         pattern = compile_fixed_path_pattern(name)
-        fixed = (p for p in self.files.node_files if pattern.search(self.files.read_node_file(p)))
+        paths = self.files_with_fixed_paths
+        fixed = (path for path in paths if pattern.search(self.files.read_node_file(path)))
         return next(fixed, "in the variable")
 
     def list_confinements(self) -> Iterator[tuple[str, list[object]]]:

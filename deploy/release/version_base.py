@@ -20,7 +20,6 @@ from agent.version.install.units import is_own_service_file
 from deploy.release.base_units import VersionUnits
 from deploy.release.service_files import ServiceFiles
 from deploy.release.version_encryption import VERSION_FILE_NAME
-from deploy.review.project.migration_wiring import UNIT_FILE_PATTERN
 from deploy.review.project.unit_syntax import join_unit_lines
 from deploy.util.files import format_json
 
@@ -117,9 +116,7 @@ def format_version_base(
         used_secrets |= find_named_secrets(content, secret_names)
     for label, path in list_base_files(files, units):
         content = files.read_node_file(path)
-        unit = UNIT_FILE_PATTERN.fullmatch(path)
-        is_restarted = unit and unit[1].endswith(".service") and unit[1] not in units.kept
-        if not is_restarted:
+        if not units.is_file_of_restarted_unit(path):
             used_secrets |= find_named_secrets(content, secret_names)
         elif is_own_service_file(path):
             content = omit_ordinary_lines(content)

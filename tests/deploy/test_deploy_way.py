@@ -2,8 +2,13 @@
 
 import pytest
 
+from agent.config.service_stop import ServiceStop
 from agent.util.reason import Reason
+from deploy.release.service_stop import set_service_stop
 from deploy.release.signing import find_signing_key
+from deploy.release.version_changes import LocalVersion
+from deploy.review.cluster.deploy_way import describe_deploy_way
+from deploy.status.judging.running_cluster import RunningCluster
 from tests.deploy import test_application
 from tests.deploy.support import fake_cluster
 from tests.deploy.test_version_base import edit
@@ -85,3 +90,14 @@ def test_key_is_named_only_if_it_would_have_spared_the_move(app):
     assert "keep_running" not in way
     edit(app.folder, "cluster.toml", f"#{KEY}", KEY)
     assert_names(find_way(app), "moves", "change to `keep_running`")
+
+
+def test_new_agent_moves_the_service_unless_it_is_stopped(app):
+    write_tree(app.folder, PROJECT)
+    app.publish("--no-wait")
+    latest = app.cluster.read_release()
+    running = RunningCluster(None, latest, app.cluster.state)
+    release = latest._replace(application=app.application._replace(version="01234567"), files={})
+    assert_names(describe_deploy_way(running, release, LocalVersion()), "moves", "agent")
+    stopped = set_service_stop(release, ServiceStop(node="node1"))
+    assert describe_deploy_way(running, stopped, LocalVersion()) == ""

@@ -152,6 +152,12 @@ def test_base_names_the_secrets_that_more_than_restarted_units_use(project):
     assert "api-token" in json.loads(build(project)[BASE_NAME])["secrets"]
 
 
+def test_secret_in_the_drop_in_of_a_possible_alias_is_part_of_the_base(project):
+    edit(project, "cluster.toml", "", '"/etc/systemd/system/other.service.d/a.conf" = "a.conf"\n')
+    edit(project, "a.conf", "", "[Service]\nLoadCredential=api-token\n")
+    assert "api-token" in json.loads(build(project)[BASE_NAME])["secrets"]
+
+
 def test_node_needs_the_installer_only_for_a_new_value_of_such_a_secret(project):
     paths = SetupPaths(str(project / "node"))
     secrets = dict.fromkeys(["admin-password", "api-token", "search-key", "tls.key"], b"old")

@@ -186,7 +186,7 @@ def test_cron_that_does_not_start_is_refused_until_it_is_in_units(node, is_in_un
         assert_names(str(node.refuse(table, files)), "cron", "`units`")
 
 
-BUILD_TABLE = 'units = ["mariadb"]\nfiles = { "/srv/app" = "app", "/etc/app.conf" = "app.conf" }\n'
+BUILD_TABLE = MARIADB + '\nfiles = { "/srv/app" = "app", "/etc/app.conf" = "app.conf" }\n'
 LISTING_SCRIPT = (
     "#!/bin/sh\nfind /srv/app /etc/app.conf ! -type d 2> /dev/null | sort > /run/seen\n"
 )
