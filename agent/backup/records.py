@@ -3,14 +3,11 @@
 from collections.abc import Mapping
 from typing import Annotated, NamedTuple
 
-from agent.directories.path_rules import MOUNT_POINT
-
 BACKUP_PROGRAM = "/etc/bootstrap/backup.py"
 BACKUP_UNIT = "cluster-backup.service"
 BACKUP_TIMER = "cluster-backup.timer"
 TABLE_PATH = "/usr/local/lib/active-passive/backup.json"
-STATE_DIR_NAME = "cluster-backups"
-STATE_DIR = f"{MOUNT_POINT}/{STATE_DIR_NAME}"  # No backup contains this directory.
+STATE_DIR_NAME = "cluster-backups"  # This is on the shared disk, and in no backup.
 JOB_RECORD_NAME = "job.json"
 RESTORE_RECORD_NAME = "restore.json"
 KEPT_SIZE_NAME = "kept-bytes.json"

@@ -8,7 +8,7 @@ from agent.backup.records import (
     JOB_RECORD_NAME,
     KEPT_SIZE_NAME,
     RESTORE_RECORD_NAME,
-    STATE_DIR,
+    STATE_DIR_NAME,
     TABLE_PATH,
     BackupStatus,
     JobRecord,
@@ -39,7 +39,7 @@ class BackupStatusFeature(Feature):
 
     def read_records(self) -> LastReading:
         """Return what the records on the shared disk say."""
-        directory = Path(self.paths.root, STATE_DIR.lstrip("/"))
+        directory = self.paths.shared_disk / STATE_DIR_NAME
         if not directory.with_name(SHARED_COPIES_NAME).is_dir():
             return LastReading()
         job = read_json(directory / JOB_RECORD_NAME, JobRecord) or JobRecord()
@@ -47,10 +47,19 @@ class BackupStatusFeature(Feature):
         kept_bytes = read_json(directory / KEPT_SIZE_NAME, int) or 0
         return LastReading(BackupStatus(job.saved_at or None, kept_bytes, restore.is_unfinished))
 
+    def collect_reading(self, timeout_seconds: float) -> None:
+        """Save the result of a reading that has finished."""
+        if isinstance(reading := self.reader.result(timeout_seconds), LastReading):
+            self.saved.save(reading)
+
+    def finish_run(self) -> bool:
+        """Wait briefly for the last reading, because the process may exit, and return True."""
+        self.collect_reading(self.settings.timing.optional_wait_seconds)
+        return True
+
     def after_cycle(self, result: CycleResult) -> Mapping[str, Any]:
         """Return the last reading, and begin the next one."""
-        if isinstance(reading := self.reader.result(0), LastReading):
-            self.saved.save(reading)
+        self.collect_reading(0)
         if not result.state.has_role or not Path(self.paths.root, TABLE_PATH.lstrip("/")).exists():
             self.saved.save(LastReading())
         elif not self.reader.is_pending:

@@ -496,7 +496,7 @@ def read_installed_hash() -> str:
 
 def is_restore_unfinished() -> bool | None:
     """Return whether `restore` has left incomplete data, or None without the shared disk."""
-    copies = Path(PATHS.root, MOUNT_POINT.lstrip("/"), SHARED_COPIES_NAME)
+    copies = PATHS.shared_disk / SHARED_COPIES_NAME
     path = copies.with_name(STATE_DIR_NAME) / RESTORE_RECORD_NAME
     was_mounted = copies.is_dir()
     if path.exists():

@@ -6,7 +6,9 @@ import re
 import pytest
 
 from agent.backup.records import BACKUP_TIMER, TABLE_PATH
-from agent.version.install.description import DESCRIPTION_NAME
+from agent.util.refusal import RefusalError
+from agent.version.install.backup_tools import validate_restic
+from agent.version.install.description import DESCRIPTION_NAME, NodeService
 from deploy import CommandError
 from deploy.cli.backup import validate_restore_arguments
 from deploy.cluster.settings import load_settings
@@ -58,6 +60,15 @@ def test_table_adds_tools_timer_and_script_to_the_version(project):
 def test_restic_from_files_replaces_the_package(project):
     text = SETTINGS.replace("files = {}", 'files = { "/usr/local/bin/restic" = "dump.sh" }')
     assert build(project, text)[0]["packages"] == ["rclone"]
+
+
+def test_node_refuses_only_a_restic_that_is_too_old(project, fake_program):
+    service = NodeService(**build(project, SETTINGS)[0])
+    fake_program("restic", "echo restic 0.14.0 compiled with go1.19.8")
+    validate_restic(service)
+    fake_program("restic", "echo restic 0.12.1 compiled with go1.18.1")
+    with pytest.raises(RefusalError, match="/usr/local/bin/restic"):
+        validate_restic(service)
 
 
 @pytest.mark.parametrize(
