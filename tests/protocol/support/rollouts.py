@@ -64,6 +64,7 @@ class RolloutCluster(PatchingCluster):
         self.features = {}  # (run, feature), by node.
         self.rollout_log = []
         self.version_faults = {}  # How a version fails, by its text.
+        self.status_entries = {}  # What each node's status.json says about the version.
         self.due_messages = set()  # The nodes' messages about a pending version.
         self.outage_seconds = self.longest_outage_seconds = 0.0
         super().__init__(conditions, seed, root)
@@ -158,7 +159,8 @@ class RolloutCluster(PatchingCluster):
     def _do_report(self, process, cycle_result):
         feature = self.get_feature(process.node)
         before = feature.state
-        self.due_messages.add(str(feature.after_cycle(cycle_result)["application_due"]))
+        entries = self.status_entries[process.node.name] = feature.after_cycle(cycle_result)
+        self.due_messages.add(str(entries["application_due"]))
         if feature.state.rollout_step != before.rollout_step:
             self.rollout_log.append(
                 (round(self.now), process.node.name, *feature.state.rollout_step)
