@@ -14,10 +14,11 @@ from tests.docs.support.documents import DOCS_DIR, read_document
 # Look a setting up in the manual pages of systemd 249 before you add it.
 KNOWN_SETTINGS = set(
     """
-    After Before Description DynamicUser EnvironmentFile ExecStart ExecStartPost ExecStartPre
-    ExecStop ExecStopPost KillMode LoadCredential NotifyAccess OnCalendar PartOf ReadWritePaths
-    RemainAfterExit Restart RestartSec RuntimeDirectory RuntimeDirectoryPreserve
-    StartLimitIntervalSec TimeoutStopSec Type User WantedBy WorkingDirectory
+    After Before CacheDirectory Description DynamicUser Environment EnvironmentFile ExecStart
+    ExecStartPost ExecStartPre ExecStop ExecStopPost KillMode LoadCredential NotifyAccess OnCalendar
+    PartOf ReadWritePaths RemainAfterExit Restart RestartSec RuntimeDirectory
+    RuntimeDirectoryPreserve StartLimitIntervalSec TimeoutStopSec Type User WantedBy
+    WorkingDirectory
     """.split()  # noqa: SIM905
 )
 KNOWN_SPECIFIERS = "aAbBCEfgGhHiIjJlLmMnNopPsStTuUvVwW%"
