@@ -2,6 +2,8 @@
 
 import json
 import shutil
+import subprocess
+import sys
 
 import pytest
 
@@ -16,6 +18,7 @@ from deploy.state_dir import CACHED_RELEASE_FILE
 from tests.deploy.support import fake_cluster
 from tests.deploy.test_secrets import read_tree
 from tests.support.messages import assert_names
+from tests.support.released import PREVIOUS_RELEASE, extract_release
 
 pytestmark = pytest.mark.slow
 
@@ -248,3 +251,19 @@ def test_rollback_moves_the_service_only_for_a_secret_that_the_base_uses(shop, o
     output = shop.cluster.run_checked("rollback", "--yes", "--no-wait", *options)
     assert shop.label == "one"
     assert_names(output, "file /opt/app/v: changed", way)
+
+
+def test_agent_of_the_previous_release_accepts_a_release_of_rollback(shop, tmp_path):
+    extract_release(PREVIOUS_RELEASE, tmp_path / "old")
+    shop.publish("one", "two")
+    shop.roll_back()
+    code = (
+        "import sys; from agent.config.release import parse_release;"
+        " print(parse_release(sys.stdin.buffer.read()).application.version)"
+    )
+    output = subprocess.check_output(
+        [sys.executable, "-S", "-c", code],
+        input=(shop.site / "bootstrap/release.json").read_bytes(),
+        cwd=tmp_path / "old",
+    )
+    assert output.decode().strip() == shop.entry.version

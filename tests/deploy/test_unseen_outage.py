@@ -49,7 +49,7 @@ def follow_outage(cluster, monkeypatch):
 def test_publish_says_once_how_to_go_back_and_promises_nothing(follow_outage, warnings):
     output = follow_outage((35, 0), (55, 20), (75, 40), (95, 60), warnings=warnings)
     assert output.count("trial cannot see") == 1
-    assert_names(output, "NOT served", "loopback" if warnings else "load balancer", "old files")
+    assert_names(output, "NOT served", "loopback" if warnings else "load balancer", "rollback")
     assert "goes back" not in output
 
 

@@ -31,7 +31,7 @@ def find_differing_units(nodes: Sequence[NodeView]) -> Iterator[Problem]:
 
 def is_comparable(node: NodeView) -> bool:
     """Return whether a node may become active, and is not between two versions of the service."""
-    is_bystander = node.failed_rollout_node and not node.has_failed_version
+    is_bystander = node.failed_rollout_node not in (None, node.node)
     if node.rollout_message and not is_bystander:
         return False
     if collect_reason_codes(node.get_reason_fields("reason")) & UNSETTLED_CODES:
