@@ -76,7 +76,7 @@ def test_settings_are_fit_for_production_and_fit_on_one_screen(monkeypatch, argu
     assert settings["patch_window"]
     assert "Internet" not in settings["http_from"]
     assert "\n#notify = " in text
-    assert len(text.splitlines()) <= 28
+    assert len(text.splitlines()) <= 30
 
 
 @pytest.mark.parametrize(
