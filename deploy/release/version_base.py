@@ -107,7 +107,7 @@ def format_version_base(
         ),
     }
     values |= {f"the confinement of {name}": facts for name, facts in units.list_confinements()}
-    digests = defaultdict(sha256)
+    digests: defaultdict[str, Any] = defaultdict(sha256)
     for label, value in values.items():
         digests[label].update(format_json(value).encode())
     used_secrets: set[str] = set()
