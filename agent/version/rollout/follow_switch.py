@@ -116,11 +116,15 @@ class SwitchDirector:
             return f"the old version has not come back within {start_seconds:.0f} s"
         return self.report.obstacle
 
+    def has_unreported_failure(self, state: VersionProgress) -> bool:
+        """Return whether the version has failed here, and the current step does not say so yet."""
+        step = state.current_step
+        is_current = step.state == RolloutState.SWITCHING and self.has_had_order(state, step.term)
+        return is_current and bool(self.order.problem)
+
     def update_status(self, status: VersionStatus, state: VersionProgress) -> VersionStatus:
         """Return `status` with what the node reports because of a switch."""
         order = self.order
-        step = state.current_step
-        is_about_current_step = self.has_had_order(state, step.term)
         status = status._replace(can_switch=self.can_switch(state), is_switching=order.is_open)
         if order.is_open:
             has_passed = order.term and order.verdict in (Verdict.PASSED, Verdict.KEEP)
@@ -128,7 +132,7 @@ class SwitchDirector:
                 return status._replace(proven_version=order.version)
             if self.may_have_changed_files:
                 return status._replace(proven_version=UNPROVEN_VERSION)
-        elif order.problem and is_about_current_step and step.state == RolloutState.SWITCHING:
+        elif self.has_unreported_failure(state):
             # Commands stop waiting at an error, so it is reported only after the undoing.
             return status._replace(application_error=order.problem)
         return status
@@ -194,10 +198,11 @@ class SwitchDirector:
         self.change_order(is_open=False, problem=problem, needs_installer=needs_installer)
 
     def describe_progress(self) -> Reason:
-        """Return the status message of a node with an open order."""
+        """Return the status message of a node with an open order, or an unreported failure."""
         version = self.order.version
-        if self.order.verdict == Verdict.UNDO:
-            message = f"version {version} is being undone, because {self.order.problem}"
+        if self.order.problem:
+            tense = "is being" if self.order.is_open else "has been"
+            message = f"version {version} {tense} undone, because {self.order.problem}"
         elif self.report.job:
             message = f"version {version} waits for the job {self.report.job} to finish"
         elif self.order.term and self.report.phase in (SwitchPhase.SERVING, SwitchPhase.ENDED):

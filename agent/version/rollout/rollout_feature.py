@@ -450,6 +450,8 @@ class RolloutFeature(FitnessCheck):
         version = application.version
         if self.state.proven_version == version:
             return None
+        if self.switch.has_unreported_failure(self.state):
+            return self.switch.describe_progress()
         if self.decrypter.has_failed(application):
             message = f"the file list of version {version} could not be decrypted"
             return Reason("application_unreadable", message, version=version)
