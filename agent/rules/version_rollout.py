@@ -48,7 +48,8 @@ ROLLOUT_SETUP_TIMEOUT_SECONDS = 3600.0
 ROLLOUT_ABSENCE_TIMEOUT_SECONDS = 600.0
 """How long the canary may be unreachable, or fail to take the active role."""
 ROLLOUT_RETRY_SECONDS = 60.0
-"""How long a failing `setup.sh` is retried."""
+"""How long a failing `setup.sh` is retried, and how long a deploy in place awaits a start."""
+START_BLOCKER = "the active node is starting the service"
 
 
 def find_newest_rollout_step(step: RolloutStep, markers: Markers) -> RolloutStep:
@@ -418,6 +419,11 @@ def may_switch_in_place(rollout: RolloutContext) -> bool:
 def begin_switch(rollout: RolloutContext) -> RolloutStep:
     """Return the step that lets this node try the version in place, or says why it can't yet."""
     election = rollout.cycle_result.state
+    step = rollout.last_step
+    is_starting = election.role == RolePhase.STARTING and not rollout.local_service.failed_units
+    has_waited = step.reason == START_BLOCKER and rollout.blocked_seconds > ROLLOUT_RETRY_SECONDS
+    if is_starting and not has_waited:
+        return rollout.make_step(RolloutState.WAITING, None, START_BLOCKER)
     if election.role != RolePhase.SERVING or election.node_outage:
         # The old version is failing, so it would be of no use to bring it back in place.
         return start_canary_setup(rollout)
