@@ -148,7 +148,7 @@ def begin_rollout(rollout: RolloutContext) -> RolloutStep:
     """Return the first step of rolling out a version, which normally picks a node to test it."""
     if rollout.own_status.is_switching:
         return rollout.make_step(RolloutState.WAITING, None, "the last trial is being undone")
-    if has_target_version_served(rollout):
+    if has_target_version_served(rollout) and not may_go_back_in_place(rollout):
         return choose_next_rollout_node(rollout)  # The version needs no trial.
     if failed_step := adopt_failure_from_before_first_rollout(rollout):
         return failed_step
@@ -416,6 +416,19 @@ def may_switch_in_place(rollout: RolloutContext) -> bool:
     return rollout.own_status.can_switch and has_fallback
 
 
+def may_go_back_in_place(rollout: RolloutContext) -> bool:
+    """Return whether a switch spares the move to a peer that still has the published version."""
+    is_current = rollout.own_status.proven_version == rollout.last_step.last_proven_version
+    return is_current and may_switch_in_place(rollout) and is_serving_well(rollout)
+
+
+def is_serving_well(rollout: RolloutContext) -> bool:
+    """Return whether this node serves without a fault, and is not about to hand over."""
+    election = rollout.cycle_result.state
+    is_staying = election.rank.tier < Tier.LAST_RESORT_ACTIVE
+    return election.role == RolePhase.SERVING and is_staying and not election.node_outage
+
+
 def begin_switch(rollout: RolloutContext) -> RolloutStep:
     """Return the step that lets this node try the version in place, or says why it can't yet."""
     election = rollout.cycle_result.state
@@ -424,14 +437,11 @@ def begin_switch(rollout: RolloutContext) -> RolloutStep:
     has_waited = step.reason == START_BLOCKER and rollout.blocked_seconds > ROLLOUT_RETRY_SECONDS
     if is_starting and not has_waited:
         return rollout.make_step(RolloutState.WAITING, None, START_BLOCKER)
-    if election.role != RolePhase.SERVING or election.node_outage:
-        # The old version is failing, so it would be of no use to bring it back in place.
-        return start_canary_setup(rollout)
+    if not is_serving_well(rollout):
+        return start_canary_setup(rollout)  # This node could not bring the old version back.
     blocker = find_rollout_blocker(rollout, rollout.active_node)
     if not rollout.cluster.software.is_proven:
         blocker = f"an update on {rollout.active_node} is still in its trial period"
-    elif election.rank.tier >= Tier.LAST_RESORT_ACTIVE:
-        return start_canary_setup(rollout)  # This node is about to hand over.
     if blocker:
         return rollout.make_step(RolloutState.WAITING, None, blocker)
     return rollout.make_new_attempt(RolloutState.SWITCHING, rollout.active_node)
@@ -443,11 +453,10 @@ def advance_switch_step(rollout: RolloutContext) -> RolloutStep:
     report = rollout.version_reports.get(step.node) if step.node else None
     if report and report.proven_version == step.version:
         return choose_next_rollout_node(rollout)
-    if rollout.has_term_changed:
-        return rollout.make_failed_step(step.node, SWITCH_INTERRUPTED)
+    error = report.application_error if report else None
+    if error or rollout.has_term_changed:
+        return rollout.make_failed_step(step.node, error or SWITCH_INTERRUPTED)
     local = rollout.own_status
-    if local.application_error:
-        return rollout.make_failed_step(step.node, local.application_error)
     if not local.is_switching and not local.can_switch:
         return start_canary_setup(rollout)  # This node has found that it needs the installer.
     if rollout.blocked_seconds > ROLLOUT_SETUP_TIMEOUT_SECONDS + MAX_JOB_WAIT_SECONDS:

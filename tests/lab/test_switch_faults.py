@@ -99,9 +99,9 @@ def partition(lab, name):
 
 def drain(lab, name):
     with interrupt_deploy(lab, name):
-        lab.command("drain", "node1", "--no-wait")
+        lab.command("drain", "node1")
         lab.wait_until_active("node2", "node3")
-    lab.command("undrain", "node1", "--no-wait")
+    lab.command("undrain", "node1")
 
 
 def kill_kept_unit(lab, name):
@@ -110,6 +110,7 @@ def kill_kept_unit(lab, name):
         killed_at = time.time()
         lab.wait_until_active("node2", "node3")
         assert time.time() - killed_at < 60
+    lab.shell("node1", "systemctl", "reset-failed")
 
 
 def break_old_build_too(lab, name):

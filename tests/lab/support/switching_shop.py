@@ -64,7 +64,9 @@ class SwitchingShop(ServiceLab):
         def has_reached():
             with suppress(AssertionError, ValueError):
                 order, report = map(json.loads, self.shell(name, "sh", "-c", script).splitlines())
-                return order["open"] and report["phase"] == phase
+                is_current = report["order"] == f"{order['attempt']} {order['term']}"
+                is_wanted = order["version"].split()[0] == Path("VERSION").read_text().strip()
+                return is_current and is_wanted and report["phase"] == phase
             return False
 
         self.wait_for(f"the switch is {phase}", has_reached, SLOW_SECONDS)
