@@ -9,9 +9,9 @@ from deploy.release.service_stop import get_service_stop
 def plan_drained_nodes(cluster: AzureCluster) -> None:
     """Record in `cluster` which new nodes start drained, with messages that tell the operator why.
 
-    A drained node votes, but never becomes active. A new node is drained if it is a witness, or if
-    its operating system differs from that of the nodes that use the data on the shared disk. Raise
-    `CommandError` if no node would be left to serve.
+    A drained node votes, but never becomes active. A new node is drained if it is a witness, if it
+    gets a failed version, or if its operating system differs from that of the nodes that use the
+    data on the shared disk. Raise `CommandError` if no node would be left to serve.
     """
     image = cluster.settings.image
     names = [node.name for node in cluster.plan.nodes]
@@ -38,6 +38,9 @@ def plan_drained_nodes(cluster: AzureCluster) -> None:
             "warning: no node could be asked for its operating system. If you have upgraded the"
             " nodes, check that the `image` setting names their new release."
         )
+    if new_nodes and (version := find_failed_version(cluster)):
+        reason = f"it installs the failed version {version}, until you publish a working one"
+        reason_by_node = dict.fromkeys(new_nodes, reason) | reason_by_node
     last_node = names[-1]
     if cluster.settings.witness_size and last_node in new_nodes:
         reason_by_node[last_node] = "it is a witness (witness_size), which only votes"
@@ -54,6 +57,17 @@ def plan_drained_nodes(cluster: AzureCluster) -> None:
         f" {name} --cluster {cluster.settings.name}`."
         for name, reason in reason_by_node.items()
     ]
+
+
+def find_failed_version(cluster: AzureCluster) -> str:
+    """Return the version that new VMs would install if its rollout has failed, or else ""."""
+    failed = cluster.latest_release.release.application if cluster.latest_release else None
+    with cluster.client.translate_errors("Azure"):
+        if not (failed and cluster.open_running_cluster().has_latest_version_failed):
+            return ""
+        draft = None if cluster.site_error else cluster.build_next_release()
+    planned = draft.release.application if draft else failed
+    return failed.version if planned and planned.version == failed.version else ""
 
 
 def protect_service_stop(cluster: AzureCluster, new_nodes: list[str]) -> None:

@@ -1,6 +1,7 @@
 """Define the `azure` command group. `deploy.operations.azure.workflows` implements its commands."""
 
 import json
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -9,7 +10,8 @@ import click
 
 from deploy import CommandError
 from deploy.azure.az_cli import get_default_subscription
-from deploy.cli.options import PATH_TYPE, all_setting_options, no_wait_option
+from deploy.cli.cluster_selection import CLUSTER_ENV_VAR
+from deploy.cli.options import PATH_TYPE, all_setting_options, no_wait_option, parse_path
 from deploy.cluster.settings import Settings, load_settings
 from deploy.display.console import create_plain_console
 from deploy.operations.change.apply_release import EXIT_NOT_APPLIED, ClusterSession
@@ -154,7 +156,19 @@ def down_command(
     that `azure up` did not create.
     """
     target, settings = resolve_cluster_target(config, {"name": name, **options})
+    if not name:
+        validate_no_other_cluster_is_selected(settings.name)
     workflows.delete_cluster(target, settings.name, create_plain_console(), disk=disk, yes=yes)
+
+
+def validate_no_other_cluster_is_selected(name: str) -> None:
+    """Raise `CommandError` if the operator's other commands go to another cluster than this one."""
+    selected = os.environ.get(CLUSTER_ENV_VAR) or name
+    if selected != name and parse_path(selected).resolve() != get_state_dir(name).path.resolve():
+        raise CommandError(
+            f"Nothing was deleted, because {CLUSTER_ENV_VAR} selects {selected}, but this command"
+            f" would delete cluster {name}. Name the cluster to delete with --name."
+        )
 
 
 def resolve_cluster_target(

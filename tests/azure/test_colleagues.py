@@ -32,6 +32,21 @@ def test_other_subscription_than_the_saved_one_is_refused(standing, command):
     standing.run(*command.split(), "--subscription", SUBSCRIPTION).expect_success()
 
 
+def test_down_refuses_while_another_cluster_is_selected(standing):
+    standing.environment["ACTIVE_PASSIVE_CLUSTER"] = "restore-test"
+    assert_names(standing.run("down", "--yes").expect_error(), "restore-test", NAME, "--name")
+    assert NAME in standing.azure.groups
+    standing.environment["ACTIVE_PASSIVE_CLUSTER"] = str(standing.state)
+    standing.run("down", "--yes").expect_success()
+
+
+def test_template_invents_no_key_for_a_running_cluster(standing):
+    standing.write_settings(image="Debian:debian-13:13-gen2:latest", http_from=["Internet"])
+    shutil.rmtree(standing.state)
+    assert_names(standing.run("template").expect_error(), NAME, "active-passive recover")
+    assert not standing.state.exists()
+
+
 def test_cluster_that_has_left_its_subscription_can_be_created_again(operator):
     operator.state.mkdir(parents=True)
     (operator.state / "endpoints.json").write_text(json.dumps({"subscription": OTHER_SUBSCRIPTION}))

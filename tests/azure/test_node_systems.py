@@ -136,8 +136,8 @@ def test_upgrade_in_place_is_pointed_out_by_up_and_template(operator, web):
 
 def test_debian_13_gets_trusted_launch_without_any_lookup(operator):
     operator.write_settings(image=DEBIAN_13, ssh_from="203.0.113.7/32")
+    operator.azure.allowed = ()
     template = generate_template(operator)
-    assert operator.azure.log.records == []
     assert json.dumps(template).count('"secureBootEnabled": true') == 3
     actions = read_documented_role("Actions")
     operator.azure.allowed = tuple(action for action in actions if "/publishers/" not in action)

@@ -1,5 +1,6 @@
 """Exit code 0 of `publish` and `azure up` means that all of the file is in effect."""
 
+import json
 import re
 import shutil
 from contextlib import ExitStack
@@ -45,6 +46,19 @@ def test_failing_version_is_never_reported_as_done(team):
     team.outcome = "pending"
     team.commit_build("a slow build\n")
     assert "Waiting" not in team.ann.type(f"{UP} --no-wait")
+
+
+@pytest.mark.parametrize("is_corrected", [False, True])
+def test_new_vm_starts_drained_if_it_gets_the_failed_version(team, is_corrected):
+    team.outcome = "fails"
+    team.commit_build("a faulty build\n")
+    team.ann.type(PUBLISH, code=1)
+    if is_corrected:
+        team.commit_build("a good build\n")
+    team.azure.remove_vm("node3")
+    assert ("undrain node3" in team.ann.type(UP)) != is_corrected
+    drained = json.loads(team.azure.web_files["bootstrap/release.json"])["drained"]
+    assert drained == ([] if is_corrected else ["node3"])
 
 
 def test_publish_leaves_a_narrower_http_from_and_the_version_to_azure_up(team):
