@@ -118,7 +118,9 @@ def break_old_build_too(lab, name):
     with interrupt_deploy(lab, name, "serving"):
         script = "mount --bind /dev/null /usr/bin/psql; systemctl kill --signal=KILL shop"
         lab.shell("node1", "sh", "-c", script)
+        broken_at = time.time()
         lab.wait_until_active("node2", "node3")
+        assert time.time() - broken_at < 90
         lab.shell("node1", "umount", "/usr/bin/psql")
     lab.shell("node1", "systemctl", "reset-failed")
 

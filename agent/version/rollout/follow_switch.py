@@ -12,6 +12,7 @@ from agent.protocol.rollout import SWITCH_INTERRUPTED, UNPROVEN_VERSION, Rollout
 from agent.protocol.rollout_reason import describe_rollout_reason
 from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
+from agent.service.service_status import format_units
 from agent.util.clocks import read_raw_clock
 from agent.util.files import read_optional_text
 from agent.util.paths import Paths
@@ -160,9 +161,12 @@ class SwitchDirector:
     def judge_trial(self, trial: VersionProgress, result: CycleResult) -> None:
         """Give the verdict on a trial that has been evaluated like a canary's. Raises `OSError`."""
         start_seconds = result.context.service.start_seconds
+        service = result.view.observation.service
         last_served_at = max(result.state.phase_since, self.report.since)
         if trial.failure_reason:
             self.order_undo(describe_rollout_reason(trial.failure_reason))
+        elif service.failed_units:  # A canary would wait for its restarted check.
+            self.order_undo(f"{format_units(service.failed_units)} failed or exited")
         elif trial.is_warmed_up and self.health_problem:
             self.order_undo(self.health_problem.message)
         elif result.view.observation.now_seconds - last_served_at > start_seconds:
