@@ -133,8 +133,10 @@ def test_fault_after_any_write_ends_with_one_whole_version(
     else:
         allowed = ["one", "two"]
     cluster.assert_ends_with_one_version(*allowed)
-    # While a standby still has the older version, the role goes back to that without a trial.
-    if fault in FAULTS_WITHOUT_MOVE and not (fault is publish_older and has_passed):
+    # The role moves to a standby that has the wanted version, if the active node has another one.
+    is_undone = fault is kill_program and ("node1", "one") in cluster.starts
+    is_outdated = has_passed and (fault is publish_older or is_undone)
+    if fault in FAULTS_WITHOUT_MOVE and not is_outdated:
         assert cluster.active_history() == ["node1"], cluster.rollout_log
 
 

@@ -176,6 +176,13 @@ class SwitchingCluster(StoppedCluster):
         super()._set_service_state(node, state)
         node.part_failed = node.name in self.broken_parts and node.target_reached
 
+    def _compute_server_ages(self, node):
+        """Without a check, an undated start beside the kept server would look long overdue."""
+        if node.service not in ("failed", "changing"):
+            return None
+        age = int(self.now - node.service_changed_at)
+        return int(self.now - max(node.service_starts, default=node.service_changed_at)), age
+
     def start_unit(self, name, unit):
         super().start_unit(name, unit)
         self.nodes[name].part_failed = name in self.broken_parts
