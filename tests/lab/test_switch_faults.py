@@ -148,7 +148,7 @@ def stop_and_start(lab, name):
     publisher.kill()
     publisher.communicate()
     lab.write_build(f"{name}-corrected")
-    lab.publish()
+    assert "has not been tried yet" in lab.publish(code=1)
     lab.command("start")
     return f"{name}-corrected"
 
