@@ -17,7 +17,6 @@ from agent.util.json_codec import to_json
 from agent.util.programs import run_program
 from agent.util.refusal import RefusalError
 from agent.util.systemctl import notify_systemd
-from agent.version.install.apache import APACHE_UNIT
 from agent.version.install.description import DESCRIPTION_NAME, NodeService
 from agent.version.install.setup_state import SetupError, SetupPaths
 from agent.version.install.units import UNIT_DIR
@@ -52,6 +51,7 @@ from agent.version.switch.staging import NeedsInstallerError, stage_version
 JOB_WAIT_SECONDS = 3600.0  # A move waits for a job just as long.
 VERDICT_WAIT_SECONDS = 3600.0
 WATCHDOG_SECONDS = 30
+APACHE_NAME = "apache2"  # With a suffix, render_files.py would make this the cluster's own Apache.
 
 
 class Switch:
@@ -145,8 +145,9 @@ class Switch:
         exchange_files(journal, side, on_progress=lambda: notify_systemd("WATCHDOG=1"))
         if any(path.startswith(f"{UNIT_DIR}/") for path in journal.slots):
             run_program("systemctl", "daemon-reload")
-        if self.service.uses_apache:  # It also serves the heartbeats, so it cannot stop.
-            run_systemctl("try-reload-or-restart", "--no-block", units=[APACHE_UNIT])
+        listed = {name.removesuffix(".service") for name in self.service.units}
+        if self.service.uses_apache and APACHE_NAME not in listed:  # It runs on every node.
+            run_systemctl("try-reload-or-restart", "--no-block", units=[APACHE_NAME])
         print(f"The {side} files are in place after {time.monotonic() - began_at:.2f} s.")
 
     def try_new_version(self, journal: Journal) -> None:
