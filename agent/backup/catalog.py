@@ -37,15 +37,20 @@ def format_tags(tags: Mapping[str, object]) -> list[str]:
     return [f"--tag={key}={quote(str(value))}" for key, value in tags.items()]
 
 
+def parse_time(text: str) -> int:
+    """Convert one of restic's times to a Unix time."""
+    time = datetime.fromisoformat(re.sub(r"\.\d+", "", text).replace("Z", "+00:00"))
+    return int(time.timestamp())
+
+
 def parse_snapshot(entry: Mapping[str, Any]) -> Snapshot:
     """Convert an entry of `restic snapshots --json`."""
     pairs = (tag.partition("=") for tag in entry.get("tags") or ())
     tags = {key: unquote(value) for key, _, value in pairs}
-    time = datetime.fromisoformat(re.sub(r"\.\d+", "", entry["time"]).replace("Z", "+00:00"))
     size = tags.get("bytes") or (entry.get("summary") or {}).get("total_bytes_processed")
     return Snapshot(
         snapshot_id=entry["id"],
-        time=int(time.timestamp()),
+        time=parse_time(entry["time"]),
         name=entry.get("hostname", ""),
         paths=tuple(entry["paths"]),
         tags=tags,

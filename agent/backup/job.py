@@ -6,7 +6,6 @@ import stat
 import subprocess
 import time
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 
 from agent.backup.catalog import (
@@ -14,6 +13,7 @@ from agent.backup.catalog import (
     PART_TAG,
     format_tags,
     measure_snapshots,
+    parse_time,
     read_snapshots,
     select_backups,
 )
@@ -29,10 +29,10 @@ from agent.backup.records import (
 from agent.backup.repository import QUERY_TIMEOUT_SECONDS, TRANSFER_TIMEOUT_SECONDS, Repository
 from agent.backup.shared_disk import SharedDisk, walk_tree
 from agent.directories.layout import SHARED_COPIES_NAME
-from agent.util.process_scan import find_processes, is_writing_to
 
 DAY_SECONDS = 24 * 3600
 VERIFY_INTERVAL_SECONDS = 20 * 3600
+LOCK_LIFETIME_SECONDS = 1800  # restic renews a lock every five minutes.
 MAX_LOCKED_SECONDS = 7 * DAY_SECONDS
 VERIFIED_FRACTIONS = 30
 KNOWN_DISK_ENTRIES = (SHARED_COPIES_NAME, STATE_DIR_NAME, "lost+found", "backup.env")
@@ -86,15 +86,26 @@ def is_sqlite_database(path: str) -> bool:
     return False
 
 
+def is_being_written(directory: Path) -> bool:
+    """Return whether a file in a directory is open for writing, under whatever path."""
+    written = set()
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):  # The process has exited.
+            for link in (process / "fd").iterdir():
+                with contextlib.suppress(OSError):  # The process has closed the file.
+                    if link.lstat().st_mode & stat.S_IWUSR:
+                        status = link.stat()
+                        written.add((status.st_dev, status.st_ino))
+    return any((status.st_dev, status.st_ino) in written for _, status in walk_tree(directory))
+
+
 def inspect_files(directory: str) -> dict[str, str]:
     """Warn of databases among the files, refuse a running one, and return tags for the owners."""
     owners = set()
     for path, status in walk_tree(Path(directory)):
         owners.add((status.st_uid, status.st_gid))
         parent, _, name = path.rpartition("/")
-        if name in DATABASE_FILES and find_processes(
-            partial(is_writing_to, directory=Path(parent))
-        ):
+        if name in DATABASE_FILES and is_being_written(Path(parent)):
             raise BackupError(
                 f"A database is running in {parent!r}, so a copy of its files would be damaged."
                 f" In [backup], move {directory} from `files` to `dumps`."
@@ -167,6 +178,21 @@ def delete_expired_backups(repository: Repository, table: BackupTable, name: str
     repository.run("prune", timeout_seconds=TRANSFER_TIMEOUT_SECONDS)
 
 
+def remove_expired_locks(repository: Repository) -> None:
+    """Remove the locks of crashed runs, unless any lock is recent.
+
+    `restic unlock` would take a running backup of another cluster for a crashed one, because the
+    nodes of all clusters have the same host names. A prune could then delete that backup's data.
+    """
+    lock_ids = repository.run("list", "locks", "--no-lock").split()
+    try:
+        times = [parse_time(repository.query("cat", "lock", each)["time"]) for each in lock_ids]
+    except BackupError:  # The lock's owner has just renewed or removed it.
+        return
+    if times and max(times) <= time.time() - LOCK_LIFETIME_SECONDS:
+        repository.run("unlock")
+
+
 def maintain_repository(repository: Repository, table: BackupTable, job: JobRecord) -> JobRecord:
     """Verify the next fraction of the stored data and apply the retention, about once a day."""
     elapsed = abs(job.saved_at - job.verified_at)
@@ -198,7 +224,7 @@ def run_job(disk: SharedDisk, repository: Repository, table: BackupTable, versio
             )
         for path in list_other_data(disk, table):
             print(f"warning: no backup has {str(path)!r}, which is outside `directories`.")
-        repository.run("unlock")  # This removes only locks that are 30 minutes old.
+        remove_expired_locks(repository)
         job = job._replace(saved_at=int(time.time()))
         size_bytes = save_backup(disk, repository, table, job.name, version)
         disk.write(JOB_RECORD_NAME, job)

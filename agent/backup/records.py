@@ -11,6 +11,7 @@ STATE_DIR_NAME = "cluster-backups"  # This is on the shared disk, and in no back
 JOB_RECORD_NAME = "job.json"
 RESTORE_RECORD_NAME = "restore.json"
 KEPT_SIZE_NAME = "kept-bytes.json"
+RESTORE_STOP_PREFIX = "restore-"  # A stop has such an ID if a restore has begun it, not an undo.
 EXIT_REFUSED = 2
 EXIT_NO_DISK = 3  # A plan is incomplete, because the node does not have the shared disk.
 

@@ -28,6 +28,7 @@ from agent.backup.catalog import (
 from agent.backup.owner_names import correct_owners
 from agent.backup.records import (
     RESTORE_RECORD_NAME,
+    RESTORE_STOP_PREFIX,
     BackupError,
     BackupTable,
     RestoreRecord,
@@ -288,8 +289,15 @@ def choose_undo_source(disk: SharedDisk, record: RestoreRecord, requested: str) 
 
 
 def is_undone(record: RestoreRecord, stop_id: str, requested: str) -> bool:
-    """Return whether an undo only repeats a finished one, which it must not reverse."""
-    return not requested and not record.is_unfinished and record.stop_id == f"undo-{stop_id}"
+    """Return whether an undo repeats a finished one, or follows a restore that changed nothing.
+
+    It must then reverse neither that undo nor the restore of an earlier stop.
+    """
+    if requested or record.is_unfinished:
+        return False
+    if stop_id.startswith(RESTORE_STOP_PREFIX):
+        return record.stop_id != stop_id
+    return record.stop_id == f"undo-{stop_id}"
 
 
 def plan_undo(disk: SharedDisk, table: BackupTable, stop_id: str, requested: str) -> Iterator[str]:
@@ -297,7 +305,7 @@ def plan_undo(disk: SharedDisk, table: BackupTable, stop_id: str, requested: str
     with disk.require_mount():
         record = disk.read_restore()
         if is_undone(record, stop_id, requested):
-            yield "The previous data is already back, so no data is replaced."
+            yield "The previous data is in place, so no data is replaced."
             return
         name = choose_undo_source(disk, record, requested)
         directories = sorted({*kept_data.list_kept_directories(disk, name), *record.kept_names})

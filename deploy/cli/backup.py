@@ -19,6 +19,7 @@ from agent.backup.records import (
     BACKUP_UNIT,
     EXIT_NO_DISK,
     EXIT_REFUSED,
+    RESTORE_STOP_PREFIX,
     Listing,
     format_bytes,
 )
@@ -212,7 +213,8 @@ def stop_and_restore(survey: NodeSurvey, arguments: list[str], confirm: Callable
     """Show the plan, stop the service, and replace its data. Exit if that fails."""
     session, access = survey.session, survey.access
     stop = plan_stop(survey)
-    stop = stop._replace(restore_id=stop.restore_id or secrets.token_hex(4))
+    prefix = "" if "--undo" in arguments else RESTORE_STOP_PREFIX
+    stop = stop._replace(restore_id=stop.restore_id or prefix + secrets.token_hex(4))
     arguments = [*arguments, f"--stop-id={stop.restore_id}"]
     holders = (name for name, report in survey.reports.items() if report.hold.has_files)
     plan_code = run_on_node(access, next(holders, stop.node), ["plan", *arguments])

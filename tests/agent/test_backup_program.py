@@ -204,6 +204,15 @@ def test_undo_goes_back_to_the_first_restore_of_a_stop(node, second_stop, is_fir
     assert node.read() == (node.present if is_first_attempt else changed)
 
 
+def test_undo_of_a_restore_that_never_began_leaves_an_earlier_restore_alone(node):
+    node.restore(stop_id="restore-a")
+    newer = node.write("weeks later")
+    node.undo("restore-b")  # That restore has stopped the service, and was then interrupted.
+    assert node.read() == newer
+    node.undo("restore-a")
+    assert node.read() == node.present
+
+
 @pytest.mark.time_limit(300)
 def test_restore_that_is_interrupted_at_any_step_can_be_finished_or_undone(node):
     parts = node.find_parts()
@@ -325,12 +334,15 @@ def lock_repository(node):
         process.kill()
 
 
-def test_lock_of_another_run_only_delays_the_verification(node):
+def test_lock_of_another_run_only_delays_the_verification(node, monkeypatch):
     node.disk.write(JOB_RECORD_NAME, node.disk.read_job()._replace(verified_at=0))
     with lock_repository(node):
-        node.back_up()
-        assert node.disk.read_job().verified_count == 1
+        pass
+    # A running backup of another cluster looks the same, because its nodes have the same names.
+    node.back_up()
+    assert node.disk.read_job().verified_count == 1
     node.restore()
+    monkeypatch.setattr(job, "LOCK_LIFETIME_SECONDS", 0)
     node.back_up()
     assert node.disk.read_job().verified_count == 2
 
@@ -375,6 +387,20 @@ def test_job_warns_of_sqlite_and_of_other_data_and_refuses_a_running_database(no
         pytest.raises(BackupError, match="dumps"),
     ):
         node.back_up()
+
+
+def test_running_database_is_refused_under_another_path_too(node):
+    """A database in a container knows its directory by another path."""
+    (node.files / "PG_VERSION").touch()
+    (node.files / "present/log").touch()
+    (node.home / "log").hardlink_to(node.files / "present/log")
+    job.inspect_files(str(node.files))  # The copy of a stopped database is sound.
+    with (
+        (node.home / "log").open("w") as file,
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=file),
+        pytest.raises(BackupError, match="dumps"),
+    ):
+        job.inspect_files(str(node.files))
 
 
 def test_snapshots_of_an_own_job_are_restored_together(node):

@@ -69,6 +69,7 @@ def test_node_refuses_only_a_restic_that_is_too_old(project, fake_program):
     fake_program("restic", "echo restic 0.12.1 compiled with go1.18.1")
     with pytest.raises(RefusalError, match="/usr/local/bin/restic"):
         validate_restic(service)
+    validate_restic(service._replace(files={}))  # Without the table, the timer is the user's own.
 
 
 @pytest.mark.parametrize(

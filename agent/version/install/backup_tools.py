@@ -2,7 +2,7 @@
 
 import re
 
-from agent.backup.records import BACKUP_TIMER
+from agent.backup.records import TABLE_PATH
 from agent.util.programs import run_program
 from agent.util.refusal import RefusalError
 from agent.version.install.description import NodeService
@@ -12,7 +12,7 @@ MIN_RESTIC_VERSION = (0, 14)
 
 def validate_restic(service: NodeService) -> None:
     """Raise `RefusalError` if the service has backups, and restic says that it is too old."""
-    if BACKUP_TIMER not in service.units:
+    if TABLE_PATH not in service.files:
         return
     match = re.match(r"restic (\d+)\.(\d+)", run_program("restic", "version", capture_stdout=True))
     if match and (int(match[1]), int(match[2])) < MIN_RESTIC_VERSION:
