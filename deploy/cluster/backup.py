@@ -20,7 +20,8 @@ BACKUP_EXAMPLES = {
 """The keys of the table, each with a valid value."""
 
 MAX_KEPT_PERIODS = 9999
-SCHEDULE_PATTERN = re.compile(r"[\w*][\w*:,./~ +-]*", re.ASCII)
+# systemd takes at most four words, whereas a schedule of cron has five.
+SCHEDULE_PATTERN = re.compile(r"[\w*][\w*:,./~+-]*( +[\w*:,./~+-]+){0,3} *", re.ASCII)
 DATABASE_DIRECTORY_PATTERN = re.compile(
     "/var/lib/(cassandra|clickhouse|couchdb|elasticsearch|etcd|influxdb|ldap|mariadb|mongodb|mysql"
     "|neo4j|opensearch|postgresql|rabbitmq|redis|valkey)(/.*)?"

@@ -5,11 +5,13 @@ from pathlib import PurePath, PurePosixPath
 
 from agent.backup.records import BACKUP_PROGRAM, BACKUP_TIMER, BACKUP_UNIT, TABLE_PATH, BackupTable
 from agent.directories.layout import encode_directory_name
+from agent.util.files import EXECUTABLE_PREFIXES
 from agent.util.json_codec import to_json
 from agent.version.install.units import UNIT_DIR
 from deploy.cluster.backup import BACKUP_TABLE
 from deploy.cluster.service import Service
 from deploy.cluster.settings import Settings
+from deploy.release.service_files import ServiceFiles
 from deploy.util.files import format_json
 
 BACKUP_TOOLS = ("restic", "rclone")
@@ -57,6 +59,21 @@ def add_backup_job(service: Service) -> Service:
         units=tuple(dict.fromkeys([*service.units, BACKUP_TIMER])),
         files={**service.files, **scripts},
     )
+
+
+def validate_dump_scripts(files: ServiceFiles) -> None:
+    """Raise `CommandError` if a node could not run one of the scripts in `dumps`."""
+    backup = files.service.backup
+    for directory, name in backup.dumps.items() if backup else ():
+        script = get_script_path(directory)
+        if script not in files.files or not files.contents[files.files[script]].startswith(
+            EXECUTABLE_PREFIXES
+        ):
+            raise files.service.config.make_error(
+                f"in [backup], {name} is not a script. Make #!/bin/sh its first line.",
+                BACKUP_TABLE,
+                name,
+            )
 
 
 def render_backup_files(service: Service, settings: Settings) -> dict[str, bytes]:

@@ -31,7 +31,7 @@ from deploy.cluster.secret_files import add_secret_names, read_present_secrets
 from deploy.cluster.service import SERVICE_TABLE, Service
 from deploy.cluster.settings import Settings
 from deploy.cluster.setup_files import SetupFiles, format_checksums, read_setup_files
-from deploy.release.backup_job import add_backup_job, render_backup_files
+from deploy.release.backup_job import add_backup_job, render_backup_files, validate_dump_scripts
 from deploy.release.parts import cut_into_parts
 from deploy.release.service_files import ServiceFiles
 from deploy.release.service_ports import choose_service_check, needs_port_80, uses_apache
@@ -170,6 +170,7 @@ def build_service_files(
     secrets = read_present_secrets(settings.secrets)
     reserved_names = {*setup_files, *GENERATED_NAMES, SECRET_NAMES_FILE}
     operator_files.read_sources(secrets, reserved_names)
+    validate_dump_scripts(operator_files)
     for path, content in render_backup_files(service, settings).items():
         operator_files.files[path] = operator_files.store(
             path.rpartition("/")[2], [content], reserved_names

@@ -44,6 +44,7 @@ def build(directory, text, warn=print):
 @pytest.fixture
 def project(tmp_path):
     (tmp_path / "dump.sh").write_bytes(b"#!/bin/sh\r\npg_dumpall\r\n")
+    (tmp_path / "commands.sh").write_text("pg_dumpall\n")
     return tmp_path
 
 
@@ -82,6 +83,8 @@ def test_node_refuses_only_a_restic_that_is_too_old(project, fake_program):
         ("dumps =", 'skip = "/srv/uploads/"\ndumps =', ["/srv/uploads", "twice"]),
         ("dumps =", "keep_days = 0\ndumps =", ["line 12", "keep_days = 0"]),
         ("dumps =", 'schedule = "daily\\nUnit=x"\ndumps =', ["line 12", "schedule"]),
+        ("dumps =", 'schedule = "30 2 * * *"\ndumps =', ["line 12", "schedule"]),
+        ('"dump.sh"', '"commands.sh"', ["line 12", "commands.sh", "#!/bin/sh"]),
         ("dumps =", "nodes = 5\ndumps =", ["line 12", "'nodes'"]),
         ('"dump.sh"', '"absent.sh"', ["absent.sh"]),
         ('secrets = ["restic.env"]', "", ["restic.env", "`secrets`"]),
