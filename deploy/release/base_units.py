@@ -57,6 +57,8 @@ class VersionUnits:
     def is_kept(self, name: str) -> bool:
         """Return whether `keep_running` has a service, or its instance, trigger or wrapper."""
         for kept in self.service.keep_running or ():
+            if kept.endswith(".socket") and not self.units.list_words(kept, "Accept"):
+                continue  # A socket stays up anyway, and its server restarts.
             stem = kept.rpartition(".")[0]
             services = {f"{stem}.service", *self.units.list_words(kept, "Unit|Service")}
             services |= {re.sub(r"@.*\.", "@.", service) for service in services}
@@ -123,7 +125,7 @@ class VersionUnits:
         programs = (command.split()[0] for command in self.list_values(name, *keys) if command)
         texts = (
             *self.iter_texts(name, *keys),
-            *self.list_values(name, "WorkingDirectory", "EnvironmentFile"),
+            *self.list_values(name, "WorkingDirectory", "Environment", "EnvironmentFile"),
             *(f"/usr/local/bin/{program}" for program in programs if "/" not in program),
         )
         data = {*self.service.directories, *self.service.local_directories} - {EVERYWHERE}

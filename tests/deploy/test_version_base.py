@@ -134,7 +134,7 @@ def test_other_change_alters_one_part_of_the_base(project, change, cause):
         (("search.service", "", "WorkingDirectory=/opt/web/1\n"), "web/app.py"),
         (("search.service", "", "ExecStartPre=/opt/%p/prepare\n"), "web/app.py"),
         (("local/bin/prepare-db", "", "exec /opt/web/app.py\n"), "web/app.py"),
-        (("cluster.toml", '"search"]\nd', '"web.socket"]\nd'), "web/app.py"),
+        (("search.service", "", "Environment=PYTHONPATH=/opt/web\n"), "web/app.py"),
         (("setup.sh", "", "cp VERSION /etc/web-version\n"), "VERSION"),
     ],
 )

@@ -75,11 +75,11 @@ class SwitchDirector:
             return False
         return has_same_base(self.paths, state.checksums)
 
-    def open_order(self, state: VersionProgress, term: int) -> None:
+    def open_order(self, state: VersionProgress, term: int, stop_seconds: float = 0) -> None:
         """Order a trial in this term, or with the term 0 a proven version. Raises `OSError`."""
         verdict = Verdict.PENDING if term else Verdict.KEEP
         order = SwitchOrder(state.version, state.checksums, state.rollout_step.attempt, term)
-        self.saved.commit(order._replace(is_open=True, verdict=verdict))
+        self.saved.commit(order._replace(stop_seconds=stop_seconds, is_open=True, verdict=verdict))
         self.read_report()
 
     def order_undo(self, problem: str) -> None:

@@ -343,7 +343,7 @@ class RolloutFeature(FitnessCheck):
         )
         if is_new and self.is_trial_in_place_wanted(application, term):
             self.saved.commit(reset_version_trial(self.state))
-            self.switch.open_order(self.state, term)
+            self.switch.open_order(self.state, term, result.context.timing.planned_stop_seconds)
             self.start_switch_program()
 
     def start_switch_program(self) -> None:

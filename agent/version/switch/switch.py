@@ -37,20 +37,20 @@ from agent.version.switch.order import (
 )
 from agent.version.switch.restart import (
     ALONE,
-    RestartPlan,
     StartJudge,
     close_gate,
     find_lost_unit,
     list_busy_units,
     open_gate,
-    plan_restart,
     run_systemctl,
 )
 from agent.version.switch.staging import NeedsInstallerError, stage_version
+from agent.version.switch.unit_plan import RestartPlan, plan_restart
 
 JOB_WAIT_SECONDS = 3600.0  # A move waits for a job just as long.
 VERDICT_WAIT_SECONDS = 3600.0
 WATCHDOG_SECONDS = 30
+KILL_SECONDS = 30
 APACHE_NAME = "apache2"  # With a suffix, render_files.py would make this the cluster's own Apache.
 
 
@@ -117,6 +117,8 @@ class Switch:
         while True:
             self.require_order()
             plan = self.plan()
+            if plan.refusing:
+                raise NeedsInstallerError(f"{plan.refusing[0]} refuses a restart")
             if plan.jobs and time.monotonic() < deadline:
                 self.update_report(SwitchPhase.STAGING, job=plan.jobs[0])
                 time.sleep(1)
@@ -136,7 +138,7 @@ class Switch:
 
     def request_restart(self, plan: RestartPlan) -> None:
         """Have systemd stop the units, and queue their starts behind the gate."""
-        run_systemctl("stop", "--no-block", ALONE, units=[*plan.jobs, *plan.connections])
+        run_systemctl("stop", "--no-block", ALONE, units=[*plan.jobs, *plan.stopped])
         run_systemctl("restart", "--no-block", ALONE, units=plan.restarted)
 
     def exchange(self, journal: Journal, side: Side) -> None:
@@ -158,10 +160,7 @@ class Switch:
         open_journal(self.paths, journal)
         print(f"Restarting {', '.join(plan.restarted)}.")
         self.request_restart(plan)
-        stopping = [*plan.gated, *plan.jobs]
-        self.wait_for_new_version(
-            lambda: not list_busy_units(stopping), "the old version did not stop", 0.01
-        )
+        self.wait_for_stop(plan)
         self.exchange(journal, "new")
         self.require_order()
         open_gate()
@@ -200,12 +199,12 @@ class Switch:
         now = self.plan()
         others = [name for name in now.restarted if name not in first_plan.restarted]
         restarted = [*others, *first_plan.restarted]
-        plan = first_plan._replace(jobs=now.jobs, connections=now.connections, restarted=restarted)
+        plan = first_plan._replace(jobs=now.jobs, stopped=now.stopped, restarted=restarted)
         self.request_restart(plan)
         # A socket fails together with its service, and would refuse its clients.
         run_systemctl("reset-failed", units=[*restarted, *plan.sockets])
         run_systemctl("start", "--no-block", ALONE, units=plan.sockets)
-        self.wait_for_stop([*plan.gated, *plan.jobs])
+        self.wait_for_stop(plan)
         self.exchange(journal, "old")
         if not self.is_term_running():  # `stop` or a demotion may have come before the requests.
             run_systemctl("stop", "--no-block", units=[*restarted, *plan.sockets])
@@ -223,10 +222,24 @@ class Switch:
 
         self.wait_until(has_ended, CANARY_START_TIMEOUT_SECONDS, 0.1)
 
-    def wait_for_stop(self, names: list[str]) -> None:
-        """Wait until units have no processes. After an error, systemd runs this program again."""
-        if not self.wait_until(lambda: not list_busy_units(names), JOB_WAIT_SECONDS, 0.01):
-            raise TimeoutError("the new version has not stopped")
+    def wait_for_stop(self, plan: RestartPlan) -> None:
+        """Wait until the units have no processes, and kill them when a move would do so.
+
+        Raises `OSError`. In an undoing, systemd then runs this program again.
+        """
+
+        def has_stopped() -> bool:
+            return not list_busy_units(plan.ending)
+
+        if self.wait_until(has_stopped, self.order.stop_seconds, 0.01):
+            return
+        deadline = time.monotonic() + KILL_SECONDS
+        while busy_units := list_busy_units(plan.ending):  # A kill lets the next stops begin.
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"{busy_units[0]} has not stopped")
+            print(f"Killing {', '.join(busy_units)}, because `stop_seconds` have passed.")
+            run_systemctl("kill", "--signal=KILL", units=busy_units)
+            self.wait_until(has_stopped, 2, 0.01)
 
     def undo(self) -> None:
         """Bring the old version back."""
@@ -236,8 +249,8 @@ class Switch:
             return
         if self.order.term:  # The demotion or `stop` is ending the units.
             plan = self.plan()
-            run_systemctl("stop", "--no-block", units=plan.restarted)  # A start may be queued.
-            self.wait_for_stop([*plan.gated, *plan.jobs])
+            run_systemctl("stop", "--no-block", units=plan.ending)  # A start may be queued.
+            self.wait_for_stop(plan)
         self.exchange(journal, "old")
 
     def get_new_version(self) -> None:

@@ -170,6 +170,11 @@ def build_entry(
         )
     # A secret that the earlier version does not use stays, because a pipeline has no other copy.
     secrets = old | today
+    if secrets != old and not cluster.proven_version:
+        raise CommandError(
+            "Nothing was published, because no node says which version has passed, so the newest"
+            f" secrets may have failed. To use those of version {target.name}, add --old-secrets."
+        )
     if serving and secrets != old and have_same_files(serving, target.entry, key_file):
         raise CommandError(
             f"Nothing was published, because version {target.name} differs from {serving.version}"
