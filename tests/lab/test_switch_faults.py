@@ -145,7 +145,7 @@ def stop_and_start(lab, name):
     journal = lab.get_root("node1") / "etc/bootstrap/switch.journal"
     lab.wait_for("the old files", lambda: not journal.exists())
     assert not lab.shell("node1", "sh", "-c", "pgrep -u shop || :")
-    publisher.kill()
+    publisher.terminate()
     publisher.communicate()
     lab.write_build(f"{name}-corrected")
     assert "has not been tried yet" in lab.publish(code=1)
