@@ -114,7 +114,7 @@ def test_failed_write_is_a_warning_until_the_next_version(node):
     node.log()
     node.paths.probe.unlink()
     assert node.run().warnings == (warning,)
-    os.utime(node.paths.config_dir / "setup.done", (5, 5))
+    (node.paths.config_dir / "setup.version").write_text("4567abcd\n")  # A deploy in place.
     assert not node.run().warnings
 
 

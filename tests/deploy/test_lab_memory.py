@@ -164,6 +164,6 @@ def test_failed_service_in_a_small_lab_with_room_keeps_its_remedy(cluster, set_f
 def test_rollout_outside_the_lab_works_without_statvfs_as_on_windows(tmp_path, monkeypatch):
     monkeypatch.delattr(os, "statvfs")
     monitor = RolloutMonitor(SimpleNamespace(echo=print, state_dir=tmp_path))
-    view = SimpleNamespace(nodes=())
+    view = SimpleNamespace(nodes=(), active_node=None)
     assert not monitor.has_failed(view, RELEASE)
     assert monitor.explain_failure(view, RELEASE) is None

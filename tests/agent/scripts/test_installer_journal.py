@@ -1,5 +1,7 @@
 """Test that `logs` recognizes how the installer of a `[service]` reports a failed setup script."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from agent.util.refusal import RefusalError, format_refusal
@@ -16,6 +18,6 @@ def test_logs_command_recognizes_failed_setup_script(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(installer, "ROOT", tmp_path)
     with pytest.raises(RefusalError) as refusal:
-        installer.run_operator_script("prepare.sh")
+        installer.run_operator_script(SimpleNamespace(script="prepare.sh", keep_running=None))
     entries = parse_unit_output("setup.service", format_refusal(refusal.value))
     assert entries[-1].failed_unit == "setup.service"
