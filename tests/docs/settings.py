@@ -47,13 +47,11 @@ list, repeat the option.
 
 ## An omitted setting has its default
 
-If you delete a line, the setting returns to its default, and the command prints that change. To
-roll back, restore the previous file and run the command again. Without any settings file,
-`publish` changes no setting.
+If you delete a line, the setting returns to its default, and the command prints that change.
+Without any settings file, `publish` changes no setting.
 
-The command refuses a file that lacks a required line, or that would drop a value which the file
-never had, and prints the lines to add. To remove the service from the cluster's releases, write
-`setup = []`. The nodes uninstall nothing, and run the service's units until you disable them."""
+To remove the service from the cluster's releases, write `setup = []`. The nodes uninstall nothing,
+and run the service's units until you disable them."""
 TEMPLATE_INTRODUCTION = f"""\
 # {GENERATED_NOTE}
 #
