@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.protocol.support.clusters import AGENT
 from tests.protocol.support.histories import AgedCluster
 from tests.protocol.support.rollouts import make_rollout_cluster
 
@@ -112,13 +113,24 @@ def test_earlier_crash_does_not_fail_the_version_when_a_vm_is_replaced(cluster):
     assert_all_nodes_get_version_two(cluster)
 
 
-def test_crash_while_a_node_catches_up_does_not_fail_the_version(cluster):
+def crash_server_while_a_node_catches_up(cluster):
     cluster.crash("node3")
     cluster.roll_out("two")
     cluster.boot("node3")
     cluster.wait_for(lambda: cluster.installed_version("node3") == "two")
     cluster.crash_server()
+
+
+def test_crash_while_a_node_catches_up_does_not_fail_the_version(cluster):
+    crash_server_while_a_node_catches_up(cluster)
     assert_all_nodes_get_version_two(cluster)
+
+
+def test_that_crash_would_fail_the_version_if_no_rollout_were_complete(cluster, monkeypatch):
+    monkeypatch.setattr(AGENT, "completes_rollout", lambda *_: False)
+    crash_server_while_a_node_catches_up(cluster)
+    cluster.rest()
+    assert cluster.step.state == "failed"
 
 
 def test_crash_just_after_the_trial_still_halts_the_rollout(cluster):
