@@ -1,7 +1,10 @@
 """The records that `backup.py` shares with the agent and the command, which may run on Windows."""
 
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Annotated, NamedTuple
+
+from agent.util.json_codec import read_json
 
 BACKUP_PROGRAM = "/etc/bootstrap/backup.py"
 BACKUP_UNIT = "cluster-backup.service"
@@ -88,6 +91,15 @@ class BackupStatus(NamedTuple):
     saved_at: Annotated[int | None, "saved_at"] = None
     kept_bytes: Annotated[int, "kept_bytes"] = 0
     is_restore_unfinished: Annotated[bool, "restore_unfinished"] = False
+
+
+def has_unfinished_restore(disk_root: Path) -> bool:
+    """Return whether the mounted shared disk has incomplete data, or a damaged record of that."""
+    path = disk_root / STATE_DIR_NAME / RESTORE_RECORD_NAME
+    if not path.exists():
+        return False
+    record = read_json(path, RestoreRecord)
+    return record is None or bool(record.is_unfinished)
 
 
 def format_bytes(count: float) -> str:

@@ -21,6 +21,7 @@ from collections.abc import Callable
 from fcntl import ioctl
 from pathlib import Path
 
+from agent.backup.records import has_unfinished_restore
 from agent.directories.bind_mounts import learn_directories_from_shared_disk, mount_directories
 from agent.directories.conf import read_directories_conf
 from agent.directories.conf_writer import reload_systemd
@@ -82,6 +83,7 @@ from agent.disk.reservation import DiskError, NvmeDisk, ScsiDisk, reserve_disk
 from agent.disk.service_units import DISK_UNIT_LINK, DISK_UNIT_NAME, call_systemctl
 from agent.disk.unmount import unmount_disk
 from agent.util.files import sync_directory, write_atomic
+from agent.util.paths import Paths
 from agent.util.refusal import RefusalError, format_refusal
 
 DISK_USAGE = """\
@@ -437,11 +439,25 @@ def refuse_while_serving() -> None:
         )
 
 
+def refuse_incomplete_data() -> None:
+    """Raise `RefusalError` if the service would start with the data of an unfinished restore.
+
+    `restore` holds the service on every node, but a VM that was replaced since has no hold.
+    """
+    if has_unfinished_restore(Path(MOUNT_POINT)) and not Paths().hold_boot_rule.exists():
+        raise RefusalError(
+            "restore_unfinished",
+            "A restore is unfinished, so the data on the shared disk is incomplete. Repeat"
+            " `active-passive restore`, or run `active-passive restore --undo`",
+        )
+
+
 def run_disk_subcommand(arguments: list[str]) -> None:
     """Run the subcommand that the arguments name. `DISK_USAGE` describes all subcommands."""
     match arguments:
         case ["take"]:  # The node is being promoted.
             acquire_disk(read_term_from_environment())
+            refuse_incomplete_data()
             mount_directories()
         case ["mount-directories"]:
             mount_directories()

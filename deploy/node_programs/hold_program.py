@@ -23,7 +23,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from agent.backup.records import RESTORE_RECORD_NAME, STATE_DIR_NAME, RestoreRecord
+from agent.backup.records import has_unfinished_restore
 from agent.directories.conf import read_directories_conf
 from agent.directories.content import contains_files
 from agent.directories.layout import SHARED_COPIES_NAME
@@ -497,11 +497,9 @@ def read_installed_hash() -> str:
 def is_restore_unfinished() -> bool | None:
     """Return whether `restore` has left incomplete data, or None without the shared disk."""
     copies = PATHS.shared_disk / SHARED_COPIES_NAME
-    path = copies.with_name(STATE_DIR_NAME) / RESTORE_RECORD_NAME
     was_mounted = copies.is_dir()
-    if path.exists():
-        record = read_json(path, RestoreRecord)
-        return record is None or bool(record.is_unfinished)
+    if has_unfinished_restore(PATHS.shared_disk):
+        return True
     return False if was_mounted and copies.is_dir() else None
 
 

@@ -35,6 +35,9 @@ DESCRIBE_FILES = (
 )
 # The script waits while this file exists, so that the test can interrupt it.
 PAUSE = "while [ -e /srv/active/pause ]; do touch /run/paused; sleep 1; done\n"
+LOSE_HOLD = """cd /etc
+    rm tmpfiles.d/stop-of-cluster.conf bootstrap/stopped bootstrap/masked_by_stop
+    find systemd/system.control -lname /dev/null -delete; sync"""
 RECIPE_OF_0_18 = "set -a; . /etc/credstore/restic.env; restic backup --no-cache --host=lab {0}"
 
 
@@ -174,6 +177,15 @@ def test_restore_whose_node_crashes_is_finished_on_another_node_and_undone(pausi
         node = stop_service("active-passive stop")
         assert_names(run_slow_command("start", "--allow-empty", code=2), "restore --undo")
         run_script(lab, node, "rm /srv/active/pause")
+
+        run_script(lab, node, LOSE_HOLD)  # A VM that is replaced now has none.
+        lab.power_off(node)
+        lab.power_on(node, "node1")
+        has_refused = "journalctl -b -u active-disk | grep 'restore --undo'"
+        lab.wait_for("a refusal", lambda: succeeds(lab, node, has_refused), SLOW_SECONDS)
+        assert not succeeds(lab, node, "journalctl -b | grep 'Starting postgresql@'")
+        print(run_slow_command("status", code=2))
+
         run_block(f"active-passive restore --yes {backup_id}")
         assert client.application.read(LOAD_BALANCER_IP) == saved_rows
         run_block("active-passive restore --yes --undo")

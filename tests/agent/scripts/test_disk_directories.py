@@ -44,6 +44,19 @@ def sharing(running):
     return running
 
 
+@pytest.mark.parametrize("record", ['{"unfinished": true}', '{"unfinis'])
+def test_half_of_a_backup_is_mounted_only_while_the_service_is_held(sharing, record):
+    node1, node2 = sharing
+    path = "/var/lib/lab-disk/cluster-backups/restore.json"
+    node1.shell(f"mkdir {Path(path).parent}; echo '{record}' > {path}")
+    node1.disk("leave")
+    assert node2.refuse("take").code == "restore_unfinished"
+    assert node2.is_covered()
+    node2.shell("mkdir -p /etc/tmpfiles.d; touch /etc/tmpfiles.d/stop-of-cluster.conf")
+    node2.disk("take")
+    assert node2.read() == "more orders"
+
+
 def test_new_shared_directory_keeps_data_and_owner_after_failover(nodes):
     node1, node2 = nodes
     for node in nodes:
