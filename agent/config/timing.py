@@ -18,6 +18,8 @@ FAILED_RESTART_GRACE_SECONDS = 20.0  # A node whose restart has failed stays act
 # No version of the agent promises for longer. Up to 0.4.0, a promise included `stop_seconds`.
 MAX_PROMISE_SECONDS = 207.0
 CANARY_START_TIMEOUT_SECONDS = 600.0  # The time allowed for the first start of a new version.
+# After this time, a requested move or a deploy interrupts the running jobs, and a failback warns.
+MAX_JOB_WAIT_SECONDS = 3600.0
 SERVICE_KILL_SECONDS = 1.5  # The keeper needs at most this long to kill the whole service.
 # The longest gap between two rounds of health checks. health.timer waits 5 s, and may fire late.
 HEALTH_ROUND_GAP_SECONDS = 6

@@ -6,7 +6,7 @@ them at once, and waits for a limited time. A failback is never urgent, so it le
 until no job runs or is about to be due.
 """
 
-from agent.config.timing import Timing
+from agent.config.timing import MAX_JOB_WAIT_SECONDS, Timing
 from agent.protocol.context import ClusterContext
 from agent.protocol.rank import Tier
 from agent.protocol.state import ElectionState, JobWait, RolePhase
@@ -14,9 +14,6 @@ from agent.rules.job_tracking import advance_due_times
 from agent.rules.observation import CycleView, Observation
 from agent.rules.ranking import is_handover_urgent, is_vm_interruption_due
 from agent.service.service_status import ServiceState, TimerDeadline
-
-MAX_JOB_WAIT_SECONDS = 3600.0
-"""After this time, a requested move interrupts the running jobs, and a failback warns."""
 
 JOB_WAIT_GRACE_SECONDS = 30.0
 """A wait outlasts its successor by this time, so that a brief absence does not restart it."""

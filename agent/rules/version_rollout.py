@@ -22,6 +22,7 @@ the next active node can continue. docs/protocol.md lists the states. These are 
 
 from collections.abc import Callable, Mapping
 
+from agent.config.timing import MAX_JOB_WAIT_SECONDS
 from agent.protocol.context import ClusterContext
 from agent.protocol.marker import Marker, Markers
 from agent.protocol.rank import Tier
@@ -34,7 +35,6 @@ from agent.protocol.rollout_reason import (
     SkippedNodes,
 )
 from agent.protocol.state import RolePhase
-from agent.rules.job_wait import MAX_JOB_WAIT_SECONDS
 from agent.rules.rollout_canary import (
     choose_canary,
     find_rollout_blocker,

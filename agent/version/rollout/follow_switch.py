@@ -6,25 +6,43 @@ has the same verdict as this one.
 """
 
 from agent.config.installed_secrets import read_setup_checksums
+from agent.config.release import PublishedVersion
 from agent.protocol.context import ClusterContext
 from agent.protocol.local_status import VersionStatus
 from agent.protocol.rollout import SWITCH_INTERRUPTED, UNPROVEN_VERSION, RolloutState
 from agent.protocol.rollout_reason import describe_rollout_reason
 from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
+from agent.rules.version_rollout import find_newest_rollout_step, is_step_committed
+from agent.runtime.start_watch import complete_start_watch, reopen_start_watch
 from agent.service.service_status import format_units
 from agent.util.clocks import read_raw_clock
 from agent.util.files import read_optional_text
 from agent.util.paths import Paths
 from agent.util.reason import Reason
 from agent.util.state_file import StateFile
+from agent.util.systemctl import start_unless_running
+from agent.util.systemd_queue import SYSTEMD_QUEUE
 from agent.version.install.description import BASE_NAME
 from agent.version.rollout.node_progress import VersionProgress, VersionStage
 from agent.version.rollout.progress_text import describe_version_setup
 from agent.version.rollout.setup_result import find_setup_problem
-from agent.version.switch.order import SwitchOrder, SwitchPhase, Verdict, read_switch_report
+from agent.version.rollout.version_trial import (
+    evaluate_version_trial,
+    get_active_term,
+    reject_escaped_start,
+    reset_version_trial,
+)
+from agent.version.switch.order import (
+    SWITCH_UNIT,
+    SwitchOrder,
+    SwitchPhase,
+    Verdict,
+    read_switch_report,
+)
 
 FAILOVER_SECONDS = 20.0
+SWITCH_TASK = "application_switch"
 
 
 def has_same_base(paths: Paths, checksums: str) -> bool:
@@ -39,8 +57,9 @@ def has_same_base(paths: Paths, checksums: str) -> bool:
 class SwitchDirector:
     """Keeps the order for `setup.py switch`, and tells the election what the switch needs."""
 
-    def __init__(self, paths: Paths) -> None:
+    def __init__(self, paths: Paths, progress: StateFile[VersionProgress]) -> None:
         self.paths = paths
+        self.progress = progress
         self.saved = StateFile(paths.switch_order, SwitchOrder())
         self.health_problem: Reason | None = None  # The election does not get to see this one.
         self.read_report()
@@ -50,6 +69,11 @@ class SwitchDirector:
         """Return the last order."""
         return self.saved.value
 
+    @property
+    def state(self) -> VersionProgress:
+        """Return this node's rollout progress."""
+        return self.progress.value
+
     def change_order(self, **fields: object) -> None:
         """Save a change of the order. Raises `OSError`."""
         self.saved.commit(self.order._replace(**fields))  # type: ignore[arg-type]
@@ -58,29 +82,111 @@ class SwitchDirector:
         """Read the report. Do so before a cycle, which then shows the units as of the report."""
         self.report = read_switch_report(self.paths, self.order)
 
-    def has_had_order(self, state: VersionProgress, term: int) -> bool:
+    def has_had_order(self, term: int) -> bool:
         """Return whether the last order is for the current attempt, and for this role."""
-        attempt = state.rollout_step.attempt
-        return (self.order.version, self.order.attempt, self.order.term) == (
-            state.version,
-            attempt,
-            term,
-        )
+        order, state = self.order, self.state
+        is_same_attempt = order.attempt == state.rollout_step.attempt
+        return is_same_attempt and order.version == state.version and order.term == term
 
-    def can_switch(self, state: VersionProgress) -> bool:
+    @property
+    def can_switch(self) -> bool:
         """Return whether this node could get the wanted version in place."""
+        state = self.state
         if state.stage != VersionStage.ANNOUNCED or self.order.is_open:
             return False
         if self.order.needs_installer and self.order.version == state.version:
             return False
         return has_same_base(self.paths, state.checksums)
 
-    def open_order(self, state: VersionProgress, term: int, stop_seconds: float = 0) -> None:
+    def is_trial_wanted(self, result: CycleResult, published: PublishedVersion | None) -> bool:
+        """Return whether the current step lets this node try the published version in place."""
+        step = self.state.current_step
+        if published is None or not self.state.is_turn_to_switch(result.context.node_name):
+            return False
+        is_current = (step.version, step.publication) == (published.version, published.publication)
+        return is_current and step.term == get_active_term(result)
+
+    def order_trial_if_due(self, result: CycleResult, published: PublishedVersion) -> None:
+        """Have the version staged if this node is to try it in place. Raises `OSError`."""
+        term = get_active_term(result)
+        is_due = self.is_trial_wanted(result, published) and not self.has_had_order(term)
+        if is_due and self.can_switch:
+            self.progress.commit(reset_version_trial(self.state))
+            self.open_order(term, result.context.timing.planned_stop_seconds)
+
+    def order_proven_version(self) -> bool:
+        """Have a standby get the version in place, and return whether it can. Raises `OSError`."""
+        is_proven = self.state.current_step.state == RolloutState.PROVEN
+        if not is_proven or self.has_had_order(term=0) or not self.can_switch:
+            return False
+        self.open_order(term=0)
+        return True
+
+    def open_order(self, term: int, stop_seconds: float = 0) -> None:
         """Order a trial in this term, or with the term 0 a proven version. Raises `OSError`."""
+        state = self.state
         verdict = Verdict.PENDING if term else Verdict.KEEP
         order = SwitchOrder(state.version, state.checksums, state.rollout_step.attempt, term)
         self.saved.commit(order._replace(stop_seconds=stop_seconds, is_open=True, verdict=verdict))
         self.read_report()
+        self.start_program()
+
+    def start_program(self) -> None:
+        """Have systemd run `setup.py switch`, unless it does so already."""
+        SYSTEMD_QUEUE.submit(SWITCH_TASK, lambda: start_unless_running(self.paths, SWITCH_UNIT))
+
+    def advance_order(
+        self, result: CycleResult, published: PublishedVersion | None, warmup_seconds: float
+    ) -> None:
+        """Advance an open order after an election cycle, or close it. Raises `OSError`."""
+        if not self.order.is_open:
+            return
+        if self.report.problem:
+            self.order_undo(self.report.problem)
+        term = get_active_term(result)
+        if self.may_close(result):
+            state = reset_version_trial(self.state)
+            if self.has_new_version:
+                attempt = self.order.attempt
+                state = state._replace(proven_version=state.version, started_attempt=attempt)
+            self.progress.commit(state)
+            complete_start_watch(self.paths, term)
+            self.close_order()
+            return
+        if self.report.phase != SwitchPhase.ENDED:
+            self.start_program()
+            if self.order.verdict in (Verdict.PENDING, Verdict.PASSED):
+                self.advance_trial(result, published, warmup_seconds)
+        if self.is_restarting and term and self.report.phase != SwitchPhase.ENDED:
+            reopen_start_watch(self.paths, term)
+        else:
+            complete_start_watch(self.paths, term)
+
+    def advance_trial(
+        self, result: CycleResult, published: PublishedVersion | None, warmup_seconds: float
+    ) -> None:
+        """Let a trial in place begin, go on or end. Raises `OSError`."""
+        state = self.state
+        term = get_active_term(result)
+        # A majority may have replaced this node's own step, which says that the version has passed.
+        step = find_newest_rollout_step(state.rollout_step, result.view.markers)
+        is_committed = is_step_committed(step, result.context, result.view.markers)
+        if self.order.verdict == Verdict.PASSED and step.last_proven_version == state.version:
+            if is_committed:
+                self.change_order(verdict=Verdict.KEEP)
+        elif term != self.order.term:
+            self.order_undo(SWITCH_INTERRUPTED)
+        elif not self.is_trial_wanted(result, published) or not self.has_had_order(term):
+            self.order_undo("the rollout has gone on without it")
+        elif self.report.phase == SwitchPhase.SERVING:
+            trial = state._replace(proven_version=UNPROVEN_VERSION)
+            trial = evaluate_version_trial(trial, result, warmup_seconds)
+            trial = reject_escaped_start(self.paths, trial, term)
+            self.judge_trial(trial, result)
+            trial = trial.without_failure()._replace(proven_version=state.proven_version)
+            self.progress.commit(trial)
+        elif is_committed:  # Otherwise the next active node might try the version again.
+            self.permit_restart()
 
     def order_undo(self, problem: str) -> None:
         """Give up the version, unless that has been done. Raises `OSError`."""
@@ -117,23 +223,24 @@ class SwitchDirector:
             return f"the old version has not come back within {start_seconds:.0f} s"
         return self.report.obstacle
 
-    def has_unreported_failure(self, state: VersionProgress) -> bool:
+    @property
+    def has_unreported_failure(self) -> bool:
         """Return whether the version has failed here, and the current step does not say so yet."""
-        step = state.current_step
-        is_current = step.state == RolloutState.SWITCHING and self.has_had_order(state, step.term)
+        step = self.state.current_step
+        is_current = step.state == RolloutState.SWITCHING and self.has_had_order(step.term)
         return is_current and bool(self.order.problem)
 
-    def update_status(self, status: VersionStatus, state: VersionProgress) -> VersionStatus:
+    def update_status(self, status: VersionStatus) -> VersionStatus:
         """Return `status` with what the node reports because of a switch."""
         order = self.order
-        status = status._replace(can_switch=self.can_switch(state), is_switching=order.is_open)
+        status = status._replace(can_switch=self.can_switch, is_switching=order.is_open)
         if order.is_open:
             has_passed = order.term and order.verdict in (Verdict.PASSED, Verdict.KEEP)
             if has_passed and not self.report.problem:
                 return status._replace(proven_version=order.version)
             if self.may_have_changed_files:
                 return status._replace(proven_version=UNPROVEN_VERSION)
-        elif self.has_unreported_failure(state):
+        elif self.has_unreported_failure:
             # Commands stop waiting at an error, so it is reported only after the undoing.
             return status._replace(application_error=order.problem)
         return status

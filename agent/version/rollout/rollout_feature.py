@@ -18,12 +18,9 @@ from agent.protocol.context import ClusterContext
 from agent.protocol.local_status import VersionStatus
 from agent.protocol.rollout import (
     NO_VERSION_INSTALLED,
-    SWITCH_INTERRUPTED,
-    UNPROVEN_VERSION,
     RolloutState,
     RolloutStep,
 )
-from agent.protocol.state import STARTING_OR_SERVING
 from agent.rules.effects import CycleResult
 from agent.rules.rollout_context import RolloutContext
 from agent.rules.update_order import find_peer_with_newer_release
@@ -35,22 +32,18 @@ from agent.rules.version_rollout import (
 from agent.runtime.feature import FitnessCheck
 from agent.runtime.start_watch import (
     StartWatch,
-    complete_start_watch,
-    describe_escape,
     mark_first_start,
     read_start_watch,
-    reopen_start_watch,
 )
 from agent.service.forgotten_units import find_forgotten_units
 from agent.util.background import BackgroundWorker
 from agent.util.containment import contain
 from agent.util.reason import Reason
 from agent.util.state_file import StateFile
-from agent.util.systemctl import start_unless_running
 from agent.util.systemd_queue import SYSTEMD_QUEUE
 from agent.version.rollout.election import adjust_rank_for_version, avoid_outdated_node
 from agent.version.rollout.file_list import ManifestDecrypter
-from agent.version.rollout.follow_switch import SwitchDirector
+from agent.version.rollout.follow_switch import SWITCH_TASK, SwitchDirector
 from agent.version.rollout.node_progress import (
     VersionProgress,
     VersionStage,
@@ -83,25 +76,15 @@ from agent.version.rollout.start_setup import (
 )
 from agent.version.rollout.version_trial import (
     evaluate_version_trial,
+    find_escape_error,
+    get_active_term,
+    reject_escaped_start,
     reset_version_trial,
     should_monitor_version,
 )
-from agent.version.switch.order import SWITCH_UNIT, SwitchPhase, Verdict
 
 ROLLOUT_TASK = "application_rollout"
 SETUP_TASK = "application_setup"
-SWITCH_TASK = "application_switch"
-
-
-def get_active_term(result: CycleResult) -> int:
-    """Return the election term in which this node is starting or serving, or 0 if it is neither."""
-    election = result.state
-    return election.term if election.role in STARTING_OR_SERVING else 0
-
-
-def find_escape_error(watch: StartWatch | None) -> str | None:
-    """Return why a start fails an unproven version, or None if nothing has escaped from it."""
-    return str(describe_escape(watch.escaped[0])) if watch and watch.escaped else None
 
 
 def may_coordinate_rollout(state: VersionProgress, result: CycleResult) -> bool:
@@ -140,7 +123,7 @@ class RolloutFeature(FitnessCheck):
     def start_run(self) -> None:
         """Load this node's rollout progress from application.json."""
         self.saved = StateFile(self.paths.application_state, VersionProgress())
-        self.switch = SwitchDirector(self.paths)
+        self.switch = SwitchDirector(self.paths, self.saved)
         self.decrypter = ManifestDecrypter(self.paths, self.background, self.run_deadline)
         self.unit_scanner: BackgroundWorker[tuple[str, ...]] = self.create_worker()
         self.has_scanned_units = False
@@ -223,7 +206,7 @@ class RolloutFeature(FitnessCheck):
             application_error=None,
             excused_units=(),
         )
-        status = self.switch.update_status(status, state)
+        status = self.switch.update_status(status)
         # The active node would mistake the result of an older version or attempt for a new result.
         if state.version != published_version or not state.has_started_latest_attempt:
             return status
@@ -239,7 +222,7 @@ class RolloutFeature(FitnessCheck):
         """
         self.last_result = result
         with contain(SWITCH_TASK):
-            self.direct_switch(result)
+            self.switch.advance_order(result, self.published_entry, self.health_warmup_seconds)
         release = self.node.release
         if release is None or release.application is None:
             return {"application": None, "application_due": ""}
@@ -250,7 +233,7 @@ class RolloutFeature(FitnessCheck):
             self.track_version(application, self.settings.timing.look_seconds / 5)
             if self.state.version == application.version:
                 self.advance_rollout(result, release, application)
-                self.order_trial_in_place(application, result)
+                self.switch.order_trial_if_due(result, application)
         entries = self.build_status_entries(application, result)
         with contain(ROLLOUT_TASK), contextlib.suppress(OSError):  # The next cycle tries again.
             if self.should_begin_installation(application, result):
@@ -297,7 +280,7 @@ class RolloutFeature(FitnessCheck):
         if should_monitor_version(state, self.node_name):
             state = evaluate_version_trial(state, result, self.health_warmup_seconds)
             state = self.reject_forgotten_units(state)
-            state = self.reject_escaped_start(state, term)
+            state = reject_escaped_start(self.paths, state, term)
         elif state.current_step.state == RolloutState.PROVEN:
             state = reset_version_trial(state)  # A crash during a pause must not count later.
 
@@ -324,80 +307,9 @@ class RolloutFeature(FitnessCheck):
         status = result.context.application
         if status.is_switching:  # The order may have been closed, with a new proven version.
             status = self.update_version_status(status, self.state.version)
-        status = self.switch.update_status(status, self.state)
+        else:  # The published version may have become known.
+            status = self.switch.update_status(status)
         return result._replace(context=result.context._replace(application=status))
-
-    def is_trial_in_place_wanted(self, application: PublishedVersion | None, term: int) -> bool:
-        """Return whether the current step lets this node try the published version in place."""
-        step = self.state.current_step
-        if application is None or not self.state.is_turn_to_switch(self.node_name):
-            return False
-        published = (application.version, application.publication)
-        return step.term == term and (step.version, step.publication) == published
-
-    def order_trial_in_place(self, application: PublishedVersion, result: CycleResult) -> None:
-        """Have the version staged if this node is to try it in place. Raises `OSError`."""
-        term = get_active_term(result)
-        is_new = self.switch.can_switch(self.state) and not self.switch.has_had_order(
-            self.state, term
-        )
-        if is_new and self.is_trial_in_place_wanted(application, term):
-            self.saved.commit(reset_version_trial(self.state))
-            self.switch.open_order(self.state, term, result.context.timing.planned_stop_seconds)
-            self.start_switch_program()
-
-    def start_switch_program(self) -> None:
-        """Have systemd run `setup.py switch`, unless it does so already."""
-        SYSTEMD_QUEUE.submit(SWITCH_TASK, lambda: start_unless_running(self.paths, SWITCH_UNIT))
-
-    def direct_switch(self, result: CycleResult) -> None:
-        """Advance an open order for a deploy in place, or close it. Raises `OSError`."""
-        switch = self.switch
-        if not switch.order.is_open:
-            return
-        if switch.report.problem:
-            switch.order_undo(switch.report.problem)
-        term = get_active_term(result)
-        if switch.may_close(result):
-            state = reset_version_trial(self.state)
-            if switch.has_new_version:
-                attempt = switch.order.attempt
-                state = state._replace(proven_version=state.version, started_attempt=attempt)
-            self.saved.commit(state)
-            complete_start_watch(self.paths, term)
-            switch.close_order()
-            return
-        if switch.report.phase != SwitchPhase.ENDED:
-            self.start_switch_program()
-            if switch.order.verdict in (Verdict.PENDING, Verdict.PASSED):
-                self.direct_trial_in_place(result, term)
-        if switch.is_restarting and term and switch.report.phase != SwitchPhase.ENDED:
-            reopen_start_watch(self.paths, term)
-        else:
-            complete_start_watch(self.paths, term)
-
-    def direct_trial_in_place(self, result: CycleResult, term: int) -> None:
-        """Let a trial in place begin, go on or end. Raises `OSError`."""
-        switch, state = self.switch, self.state
-        # A majority may have replaced this node's own step, which says that the version has passed.
-        step = find_newest_rollout_step(state.rollout_step, result.view.markers)
-        is_committed = is_step_committed(step, result.context, result.view.markers)
-        is_wanted = self.is_trial_in_place_wanted(self.published_entry, term)
-        if switch.order.verdict == Verdict.PASSED and step.last_proven_version == state.version:
-            if is_committed:
-                switch.change_order(verdict=Verdict.KEEP)
-        elif term != switch.order.term:
-            switch.order_undo(SWITCH_INTERRUPTED)
-        elif not is_wanted or not switch.has_had_order(state, term):
-            switch.order_undo("the rollout has gone on without it")
-        elif switch.report.phase == SwitchPhase.SERVING:
-            trial = state._replace(proven_version=UNPROVEN_VERSION)
-            trial = evaluate_version_trial(trial, result, self.health_warmup_seconds)
-            trial = self.reject_escaped_start(trial, term)
-            switch.judge_trial(trial, result)
-            self.saved.commit(trial.without_failure()._replace(proven_version=state.proven_version))
-        elif is_committed:  # Otherwise the next active node might try the version again.
-            switch.permit_restart()
 
     @property
     def health_warmup_seconds(self) -> float:
@@ -423,13 +335,6 @@ class RolloutFeature(FitnessCheck):
             return state.with_failure(describe_forgotten_unit(units[0]), units[0])
         return state
 
-    def reject_escaped_start(self, state: VersionProgress, term: int) -> VersionProgress:
-        """Return the state marked as failed if something has escaped from the start of a trial."""
-        if state.stage != VersionStage.IN_PROGRESS:
-            return state
-        error = find_escape_error(read_start_watch(self.paths, term))
-        return state.with_failure(error, None) if error else state
-
     def is_first_start_in_doubt(self, application: PublishedVersion) -> bool:
         """Return whether something may have escaped from a new cluster's first start here."""
         watch = self.read_first_start(application, self.state.term)
@@ -450,7 +355,7 @@ class RolloutFeature(FitnessCheck):
         version = application.version
         if self.state.proven_version == version:
             return None
-        if self.switch.has_unreported_failure(self.state):
+        if self.switch.has_unreported_failure:
             return self.switch.describe_progress()
         if self.decrypter.has_failed(application):
             message = f"the file list of version {version} could not be decrypted"
@@ -502,11 +407,7 @@ class RolloutFeature(FitnessCheck):
         """
         if SYSTEMD_QUEUE.has_task(SETUP_TASK) or self.switch.order.is_open:
             return
-        may_switch = self.state.current_step.state == RolloutState.PROVEN
-        may_switch = may_switch and not self.switch.has_had_order(self.state, term=0)
-        if may_switch and self.may_begin_attempt(result) and self.switch.can_switch(self.state):
-            self.switch.open_order(self.state, term=0)
-            self.start_switch_program()
+        if self.may_begin_attempt(result) and self.switch.order_proven_version():
             return
         is_new_attempt = self.may_begin_attempt(result) or self.may_replace_first_version(result)
         if is_new_attempt:

@@ -3,13 +3,34 @@
 from agent.protocol.rollout import VERSION_FAULT_CODES, VERSION_TRIAL_SECONDS, RolloutState
 from agent.protocol.state import STARTING_OR_SERVING, ElectionState, RolePhase
 from agent.rules.effects import CycleResult
+from agent.runtime.start_watch import StartWatch, describe_escape, read_start_watch
 from agent.service.failures import WORKER_ADVICE
 from agent.service.service_status import ServiceState, ServiceStatus, format_units
+from agent.util.paths import Paths
 from agent.util.reason import Reason
 from agent.version.rollout.node_progress import VersionProgress, VersionStage
 from agent.version.rollout.start_setup import VERSION_HASH_DIGITS
 
 MAX_ERRORS_IN_A_ROW = 5
+
+
+def get_active_term(result: CycleResult) -> int:
+    """Return the election term in which this node is starting or serving, or 0 if it is neither."""
+    election = result.state
+    return election.term if election.role in STARTING_OR_SERVING else 0
+
+
+def find_escape_error(watch: StartWatch | None) -> str | None:
+    """Return why a start fails an unproven version, or None if nothing has escaped from it."""
+    return str(describe_escape(watch.escaped[0])) if watch and watch.escaped else None
+
+
+def reject_escaped_start(paths: Paths, state: VersionProgress, term: int) -> VersionProgress:
+    """Return the state marked as failed if something has escaped from the start of a trial."""
+    if state.stage != VersionStage.IN_PROGRESS:
+        return state
+    error = find_escape_error(read_start_watch(paths, term))
+    return state.with_failure(error, None) if error else state
 
 
 def should_monitor_version(state: VersionProgress, node_name: str) -> bool:

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from agent.config.timing import CANARY_START_TIMEOUT_SECONDS
+from agent.config.timing import CANARY_START_TIMEOUT_SECONDS, MAX_JOB_WAIT_SECONDS
 from agent.protocol.rollout import SWITCH_INTERRUPTED
 from agent.util.clocks import read_raw_clock
 from agent.util.files import read_optional_text, write_atomic
@@ -47,7 +47,6 @@ from agent.version.switch.restart import (
 from agent.version.switch.staging import NeedsInstallerError, stage_version
 from agent.version.switch.unit_plan import RestartPlan, plan_restart
 
-JOB_WAIT_SECONDS = 3600.0  # A move waits for a job just as long.
 VERDICT_WAIT_SECONDS = 3600.0
 WATCHDOG_SECONDS = 30
 KILL_SECONDS = 30
@@ -113,7 +112,7 @@ class Switch:
 
     def close_gate_between_jobs(self) -> RestartPlan:
         """Wait until no job runs and the agent expects the restart, and close the gate."""
-        deadline = time.monotonic() + JOB_WAIT_SECONDS
+        deadline = time.monotonic() + MAX_JOB_WAIT_SECONDS
         while True:
             self.require_order()
             plan = self.plan()
@@ -256,11 +255,11 @@ class Switch:
     def get_new_version(self) -> None:
         """Stage the version, and exchange the files if the agent keeps wanting that."""
         has_journal = self.paths.switch_journal.exists()
-        is_kept = self.order.verdict == Verdict.KEEP and self.report.phase != SwitchPhase.UNDOING
-        if has_journal and is_kept:
+        is_proven = self.order.verdict == Verdict.KEEP and self.report.phase != SwitchPhase.UNDOING
+        if has_journal and is_proven:
             self.exchange(read_journal(self.paths), "new")  # A power cut may have lost renames.
             return
-        if is_kept and self.order.term:
+        if is_proven and self.order.term:
             return  # The journal is closed, and a reboot has lost the report.
         if has_journal or self.report.phase != SwitchPhase.NOT_STARTED:
             raise SetupError("the switch to the new version was interrupted")
