@@ -98,8 +98,16 @@ def reopen_start_watch(paths: Paths, term: int) -> None:
     if last.served_at:
         names = tuple(sorted(list_running_names(paths) - set(map(name_group, last.suspects))))
         old_units = tuple((name, identify_unit_file(paths, name)) for name in names)
-        watch = StartWatch(term, read_boot_clock(), spared_names=names, old_units=old_units)
-        save_start_watch(paths, watch._replace(suspects=last.suspects))
+        # A process that is older than the start is spared, and no suspect may become one of those.
+        began_at = last.began_at if last.suspects else read_boot_clock()
+        watch = StartWatch(term, began_at, spared_names=names, old_units=old_units)
+        save_start_watch(paths, watch._replace(suspects=last.suspects, escaped=last.escaped))
+
+
+def find_escape(paths: Paths) -> str:
+    """Return what has escaped from a start and runs until the term ends, or "" if nothing has."""
+    watch: StartWatch | None = read_json(paths.start_watch, StartWatch)
+    return describe_escape(watch.escaped[0]).message if watch and watch.escaped else ""
 
 
 def mark_first_start(paths: Paths, term: int) -> None:

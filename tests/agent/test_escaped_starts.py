@@ -12,6 +12,7 @@ from typing import NamedTuple
 import pytest
 
 from agent.protocol.rank import Tier
+from agent.runtime import start_watch
 from agent.runtime.start_watch import begin_start_watch, complete_start_watch, describe_escape
 from agent.util.paths import Paths
 from tests.agent.support.node_warnings import read_warnings
@@ -121,6 +122,18 @@ def test_only_groups_from_the_start_are_killed(paths, case, has_agent_hung):
     if not has_agent_hung:
         complete_start_watch(paths, 7)
     assert is_killed(paths, group) == (case in ESCAPING)
+
+
+def test_suspect_is_still_killed_after_a_deploy_in_place(paths, monkeypatch):
+    group = Group(WORKER, start_ticks=1001 * os.sysconf("SC_CLK_TCK"))
+    monkeypatch.setattr(start_watch, "read_boot_clock", lambda: 1000)
+    begin_start_watch(paths, 7)
+    create_group(paths, group)
+    complete_start_watch(paths, 7)
+    monkeypatch.setattr(start_watch, "read_boot_clock", lambda: 2000)
+    start_watch.reopen_start_watch(paths, 7)
+    complete_start_watch(paths, 7)
+    assert is_killed(paths, group)
 
 
 @pytest.mark.parametrize("group", INNOCENT_TO_THE_AGENT.values(), ids=INNOCENT_TO_THE_AGENT)

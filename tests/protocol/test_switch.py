@@ -4,6 +4,7 @@ from operator import attrgetter
 
 import pytest
 
+from agent.runtime.start_watch import StartWatch, save_start_watch
 from agent.version.switch.order import SwitchPhase
 from tests.protocol.simulator.agents import load_agent
 from tests.protocol.support import switches
@@ -12,6 +13,7 @@ from tests.protocol.support.mutations import SWITCHES
 from tests.protocol.support.previous_release import replace_agent
 from tests.protocol.support.releases import LONG
 from tests.protocol.support.switches import UNIT_PATH
+from tests.support.builds import write_tree
 from tests.support.quick_openssl import quick_openssl  # noqa: F401 - a fixture
 
 make_switching_cluster = switches.make_switching_cluster
@@ -99,6 +101,29 @@ def test_old_build_that_does_not_come_back_causes_a_failover(cluster, fault):
     assert cluster.longest_outage_seconds < cluster.get_start_seconds() + 30
     cluster.version_faults.clear()
     cluster.assert_ends_with_one_version("one")
+
+
+def leave_worker_outside_the_service(cluster):
+    paths = cluster.paths["node1"]
+    write_tree(paths.transient_units_dir, {"worker.service": ""})
+    groups = ("system.slice/worker.service",)
+    term = cluster.nodes["node1"].state.term
+    save_start_watch(paths, StartWatch(term, served_at=1, suspects=groups, escaped=groups))
+
+
+def test_process_that_escapes_from_a_bad_build_is_ended_by_a_failover(cluster):
+    begin_trial(cluster)
+    leave_worker_outside_the_service(cluster)
+    cluster.run_for(40)
+    assert cluster.active_history()[:2] == ["node1", "node2"]
+    cluster.assert_ends_with_one_version("one")
+
+
+def test_service_with_an_escaped_process_moves_for_its_next_build(cluster):
+    leave_worker_outside_the_service(cluster)
+    cluster.change("two")
+    cluster.wait_for(lambda: cluster.list_serving_versions() == ["two"])
+    assert cluster.active() != ["node1"]
 
 
 def test_failback_waits_for_the_end_of_the_trial(cluster):

@@ -14,7 +14,7 @@ from agent.protocol.rollout_reason import describe_rollout_reason
 from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.rules.version_rollout import find_newest_rollout_step, is_step_committed
-from agent.runtime.start_watch import complete_start_watch, reopen_start_watch
+from agent.runtime.start_watch import complete_start_watch, find_escape, reopen_start_watch
 from agent.service.service_status import format_units
 from agent.util.clocks import read_raw_clock
 from agent.util.files import read_optional_text
@@ -96,7 +96,7 @@ class SwitchDirector:
             return False
         if self.order.needs_installer and self.order.version == state.version:
             return False
-        return has_same_base(self.paths, state.checksums)
+        return has_same_base(self.paths, state.checksums) and not find_escape(self.paths)
 
     def is_trial_wanted(self, result: CycleResult, published: PublishedVersion | None) -> bool:
         """Return whether the current step lets this node try the published version in place."""
@@ -112,7 +112,10 @@ class SwitchDirector:
         is_due = self.is_trial_wanted(result, published) and not self.has_had_order(term)
         if is_due and self.can_switch:
             self.progress.commit(reset_version_trial(self.state))
-            self.open_order(term, result.context.timing.planned_stop_seconds)
+            context = result.context
+            self.open_order(
+                term, context.timing.planned_stop_seconds, context.service.start_seconds
+            )
 
     def order_proven_version(self) -> bool:
         """Have a standby get the version in place, and return whether it can. Raises `OSError`."""
@@ -122,12 +125,13 @@ class SwitchDirector:
         self.open_order(term=0)
         return True
 
-    def open_order(self, term: int, stop_seconds: float = 0) -> None:
+    def open_order(self, term: int, stop_seconds: float = 0, start_seconds: float = 0) -> None:
         """Order a trial in this term, or with the term 0 a proven version. Raises `OSError`."""
         state = self.state
         verdict = Verdict.PENDING if term else Verdict.KEEP
         order = SwitchOrder(state.version, state.checksums, state.rollout_step.attempt, term)
-        self.saved.commit(order._replace(stop_seconds=stop_seconds, is_open=True, verdict=verdict))
+        order = order._replace(stop_seconds=stop_seconds, start_seconds=start_seconds)
+        self.saved.commit(order._replace(is_open=True, verdict=verdict))
         self.read_report()
         self.start_program()
 
@@ -218,10 +222,11 @@ class SwitchDirector:
 
     def find_obstacle(self, start_seconds: float) -> str:
         """Return why a failed version takes a failover to repair, or "" if it does not."""
-        is_undoing = self.has_touched_service and self.order.verdict == Verdict.UNDO
-        if is_undoing and abs(read_raw_clock() - self.order.undo_at) > start_seconds:
+        if not self.has_touched_service or self.order.verdict != Verdict.UNDO:
+            return self.report.obstacle
+        if abs(read_raw_clock() - self.order.undo_at) > start_seconds:
             return f"the old version has not come back within {start_seconds:.0f} s"
-        return self.report.obstacle
+        return self.report.obstacle or find_escape(self.paths)
 
     @property
     def has_unreported_failure(self) -> bool:

@@ -29,7 +29,9 @@ class SwitchOrder(NamedTuple):
     checksums: Annotated[str, "files"] = ""
     attempt: Annotated[int, "attempt"] = 0
     term: Annotated[int, "term"] = 0  # This is 0 on a standby, which gets a proven version.
-    stop_seconds: Annotated[float, "stop_seconds"] = 0.0  # The units get as long as in a move.
+    # The units get as long to stop and to start as in a move.
+    stop_seconds: Annotated[float, "stop_seconds"] = 0.0
+    start_seconds: Annotated[float, "start_seconds"] = 0.0
     is_open: Annotated[bool, "open"] = False
     # The program may restart the units once this equals `SwitchReport.request`.
     permit: Annotated[int, "permit"] = 0

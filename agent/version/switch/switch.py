@@ -61,6 +61,7 @@ class Switch:
         self.site_url = site_url
         self.order = read_switch_order(paths)
         self.report = read_switch_report(paths, self.order)
+        self.start_seconds = max(self.order.start_seconds, CANARY_START_TIMEOUT_SECONDS)
         # Both versions have the same base, and so the same values in the fields that are used here.
         description = (paths.files_dir / DESCRIPTION_NAME).read_bytes()
         self.service = NodeService(**json.loads(description))
@@ -103,8 +104,8 @@ class Switch:
             self.require_order()
             return is_done()
 
-        if not self.wait_until(poll, CANARY_START_TIMEOUT_SECONDS, pause):
-            raise SetupError(f"{what} within {CANARY_START_TIMEOUT_SECONDS / 60:.0f} minutes")
+        if not self.wait_until(poll, self.start_seconds, pause):
+            raise SetupError(f"{what} within {self.start_seconds / 60:.0f} minutes")
 
     def plan(self) -> RestartPlan:
         """Return what a restart would do now."""
@@ -219,7 +220,7 @@ class Switch:
                 self.update_report(SwitchPhase.UNDOING, obstacle=obstacle)
             return bool(self.report.obstacle)
 
-        self.wait_until(has_ended, CANARY_START_TIMEOUT_SECONDS, 0.1)
+        self.wait_until(has_ended, self.start_seconds, 0.1)
 
     def wait_for_stop(self, plan: RestartPlan) -> None:
         """Wait until the units have no processes, and kill them when a move would do so.
