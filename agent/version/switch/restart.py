@@ -90,7 +90,13 @@ class StartJudge:
         self.problem = ""
 
     def has_started(self) -> bool:
-        """Ask systemd once. If the start has failed, `problem` says why."""
+        """Return whether the start is complete. If it has failed, `problem` says why."""
+        result = self.inspect_units()
+        # systemd describes one unit after another, so it may have shown an effect before its cause.
+        return self.inspect_units() if self.problem else result
+
+    def inspect_units(self) -> bool:
+        """Ask systemd once, set `problem`, and return whether the start is complete."""
         units = describe_units([*self.plan.essential, *self.plan.sockets], ())
         self.problem = ""
         # One exit is tolerated, as by a worker whose server was not ready.
