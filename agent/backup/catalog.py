@@ -31,6 +31,11 @@ class Snapshot(NamedTuple):
     tags: Mapping[str, str]  # The tag KEY=VALUE, or KEY with an empty value.
     size_bytes: int | None
 
+    @property
+    def directories(self) -> tuple[str, ...]:
+        """What the snapshot has saved. Only that of an operator's own job has several paths."""
+        return (self.tags["directory"],) if "directory" in self.tags else self.paths
+
 
 def format_tags(tags: Mapping[str, object]) -> list[str]:
     """Return restic's options for some tags. restic would split a tag at a comma."""
@@ -87,7 +92,7 @@ def describe_backup(backup: Snapshot, snapshots: Iterable[Snapshot]) -> Backup:
         name=backup.name,
         size_bytes=backup.size_bytes,
         version=backup.tags.get("version"),
-        paths=tuple(part.tags.get("directory") or " ".join(part.paths) for part in parts),
+        paths=tuple(path for part in parts for path in part.directories),
     )
 
 

@@ -4,6 +4,7 @@ A shared directory is a mount point, so its entries are moved one by one.
 """
 
 import os
+import shlex
 import shutil
 import time
 from collections.abc import Collection
@@ -12,6 +13,7 @@ from pathlib import Path
 
 from agent.backup.records import KEPT_SIZE_NAME, BackupError, KeptData, format_bytes
 from agent.backup.shared_disk import SharedDisk, measure_tree
+from agent.data.mount_table import read_mount_table
 from agent.directories.layout import decode_directory_name
 from agent.util.files import sync_directory
 from agent.util.json_codec import MAX_JSON_NUMBER
@@ -102,9 +104,21 @@ def move_into_place(source: Path, live: Path) -> None:
         source.rmdir()
 
 
+def refuse_mounts_below(directory: Path) -> None:
+    """Raise `BackupError` if a directory has a mount, whose files must not be moved or deleted."""
+    prefix = f"{directory.resolve()}/"
+    targets = [mount.target for mount in read_mount_table(Path("/"))]
+    if below := [target for target in targets if target.startswith(prefix)]:
+        raise BackupError(
+            f"Another file system is mounted in {directory}. On the active node, run"
+            f" `umount {shlex.quote(below[-1])}`, and then repeat this command."
+        )
+
+
 def delete_entries(directory: Path) -> None:
     """Delete all that is in a directory, if it exists. No link is followed."""
     if directory.exists():
+        refuse_mounts_below(directory)
         argv = ("find", f"{directory}/", "-mindepth", "1", "-delete")
         run_program(*argv, timeout_seconds=SYNC_TIMEOUT_SECONDS)
 

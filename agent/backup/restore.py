@@ -12,6 +12,7 @@ until all of it is synced. Each directory goes through these steps, and each ste
 
 import shutil
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 from agent.backup import kept_data
@@ -51,9 +52,8 @@ class Part(NamedTuple):
     script: str  # This loads a dump. It is empty for files.
 
 
-def match_part(snapshot: Snapshot, table: BackupTable) -> tuple[str, Part]:
-    """Return the directory that a snapshot is for, and how to fill it. Raises `BackupError`."""
-    directory = snapshot.tags.get("directory") or " ".join(snapshot.paths)
+def match_part(snapshot: Snapshot, directory: str, table: BackupTable) -> tuple[str, Part]:
+    """Return the directory for a snapshot's path, and how to fill it. Raises `BackupError`."""
     is_dump = PART_TAG in snapshot.tags and "dump" in snapshot.tags
     if directory == RECIPE_DUMP_PATH:
         if len(table.dumps) != 1:
@@ -78,7 +78,8 @@ def find_parts(
         found = select_parts(backup, snapshots)
         if COMPLETE_TAG in backup.tags and len(found) != int(backup.tags["parts"]):
             raise BackupError(f"A part of backup {backup_id} was deleted. Choose another backup.")
-        for directory, part in (match_part(snapshot, table) for snapshot in found):
+        matches = (match_part(each, path, table) for each in found for path in each.directories)
+        for directory, part in matches:
             if directory in parts:
                 raise BackupError(f"Two of the backups have {directory}. Choose one of them.")
             parts[directory] = part
@@ -101,7 +102,7 @@ def validate_restore(disk: SharedDisk, record: RestoreRecord, covered: Collectio
 def measure_parts(repository: Repository, parts: Mapping[str, Part]) -> tuple[int, int]:
     """Read the parts' index, and return the bytes that they need at least, and probably."""
     file_bytes = needed = 0
-    for part in parts.values():
+    for part in {part.snapshot.snapshot_id: part for part in parts.values()}.values():
         size_bytes, file_count = measure_snapshots(repository, part.snapshot.snapshot_id)
         file_bytes += 0 if part.script else size_bytes
         needed += size_bytes * (DUMP_GROWTH if part.script else 1) + file_count * BYTES_PER_FILE
@@ -253,6 +254,8 @@ def run_restore(
     with disk.lock():
         record = disk.read_restore()
         validate_restore(disk, record, parts)
+        for directory in parts:  # Only now has the service ended its own mounts.
+            kept_data.refuse_mounts_below(Path(directory))
         delete_incomplete_data(disk, record)
         record = begin_restore(disk, record, parts, stop_id)
         if may_discard:
@@ -333,6 +336,8 @@ def run_undo(disk: SharedDisk, stop_id: str, requested: str) -> None:
         if is_undone(record, stop_id, requested):
             return
         source = choose_undo_source(disk, record, requested)
+        for directory in {*kept_data.list_kept_directories(disk, source), *record.kept_names}:
+            kept_data.refuse_mounts_below(Path(directory))
         if not record.source_name:
             if record.is_unfinished:
                 roll_back(disk, record)

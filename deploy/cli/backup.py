@@ -52,7 +52,7 @@ from deploy.operations.nodes.access import (
 )
 from deploy.operations.stop_start.hold_reports import NodeSurvey, survey_nodes
 from deploy.operations.stop_start.stop_service import (
-    describe_interrupted_work,
+    describe_risks,
     plan_stop,
     stop_service,
 )
@@ -220,7 +220,7 @@ def stop_and_restore(survey: NodeSurvey, arguments: list[str], confirm: Callable
     plan_code = run_on_node(access, next(holders, stop.node), ["plan", *arguments])
     if plan_code != EXIT_NO_DISK:
         exit_on_failure(plan_code)
-    for line in describe_interrupted_work(survey):
+    for line in describe_risks(survey, stop):
         session.echo(line)
     confirm()
 
@@ -284,13 +284,16 @@ def restore_command(ids: tuple[str, ...], state_dir: Path, key: str, **flags: bo
     arguments += ["--discard-present"] * flags["discard_present"]
     question = f"Stop the service of cluster {name}, and replace this data?"
     confirm = partial(confirm_restore, state_dir, question, is_confirmed=flags["yes"])
-    stop_and_restore(survey_nodes(session), arguments, confirm)
+    survey = survey_nodes(session)
+    # A backup may have an empty directory. After a `stop`, the operator may have emptied another.
+    allow_empty = not survey.stop.node
+    stop_and_restore(survey, arguments, confirm)
     if flags["no_start"]:
         session.echo("The data is restored. To start the service, run:")
         session.echo(format_command(session, "start"))
     else:
         session.echo("The data is restored.")
-        run_start(session, allow_empty=True)  # The backup may have an empty directory.
+        run_start(session, allow_empty=allow_empty)
 
 
 def validate_restore_arguments(ids: Sequence[str], flags: Mapping[str, bool]) -> None:

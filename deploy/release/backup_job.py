@@ -7,11 +7,14 @@ from agent.backup.records import BACKUP_PROGRAM, BACKUP_TIMER, BACKUP_UNIT, TABL
 from agent.directories.layout import encode_directory_name
 from agent.util.files import EXECUTABLE_PREFIXES
 from agent.util.json_codec import to_json
+from agent.version.install.apache import APACHE_UNIT
 from agent.version.install.units import UNIT_DIR
 from deploy.cluster.backup import BACKUP_TABLE
+from deploy.cluster.ports import HTTP_PORT
 from deploy.cluster.service import Service
 from deploy.cluster.settings import Settings
 from deploy.release.service_files import ServiceFiles
+from deploy.release.service_ports import uses_apache
 from deploy.util.files import format_json
 
 BACKUP_TOOLS = ("restic", "rclone")
@@ -86,6 +89,14 @@ def render_backup_files(service: Service, settings: Settings) -> dict[str, bytes
         raise service.config.make_error(
             f"the repository {backup.secret} is not a secret. Add it to `secrets`, above"
             " [service].",
+            BACKUP_TABLE,
+            backup.secret,
+        )
+    # On port 80, Apache also serves the heartbeats, so it cannot be one of the units.
+    may_list_apache = settings.cluster_port != HTTP_PORT and APACHE_UNIT not in service.units
+    if may_list_apache and uses_apache(service):
+        raise service.config.make_error(
+            'Apache would keep serving your pages during a restore. Add "apache2" to `units`.',
             BACKUP_TABLE,
             backup.secret,
         )

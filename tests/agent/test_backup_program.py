@@ -251,6 +251,24 @@ def test_undo_that_is_interrupted_at_any_step_can_be_finished(node, has_restore_
         assert node.read() == newer
 
 
+@pytest.mark.skipif(os.getuid() != 0, reason="needs root to mount")
+def test_share_below_a_directory_is_never_moved_or_emptied(node):
+    node.restore()
+    share = node.files / "saved/my share"
+    share.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "share", share], check=True)
+    try:
+        (share / "invoice").touch()
+        before = node.read()
+        for action in (lambda: node.restore(may_discard=True), node.undo):
+            with pytest.raises(BackupError, match=f"umount '{share}'"):
+                action()
+            assert node.read() == before
+            assert not node.is_unfinished
+    finally:
+        subprocess.run(["umount", share], check=True)
+
+
 def test_failed_load_leaves_the_restore_unfinished_and_nothing_else_touches_the_data(node):
     parts = node.find_parts()
     (node.home / "fail").touch()
@@ -408,11 +426,14 @@ def test_snapshots_of_an_own_job_are_restored_together(node):
     expected = node.write("recipe", 0o700)
     with (node.database / "table").open("rb") as dump:
         node.repository.run("backup", "--stdin", "--stdin-filename=backup.sql", stdin=dump)
-    node.repository.run("backup", str(node.files))
+    (node.cache / "thumbnail").touch()
+    node.repository.run("backup", str(node.files), str(node.cache))
     node.write("damaged", 0o700)
+    (node.cache / "thumbnail").unlink()
     ids = [backup.backup_id for backup in node.list_backups() if backup.version is None]
     node.restore(node.find_parts(*ids))
     assert node.read() == expected
+    assert (node.cache / "thumbnail").exists()
 
 
 @pytest.mark.skipif(not os.environ.get("OWN_MACHINE"), reason="mounts a file system")

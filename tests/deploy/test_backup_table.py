@@ -58,6 +58,16 @@ def test_table_adds_tools_timer_and_script_to_the_version(project):
     assert files[table["dumps"]["/var/lib/postgresql"]] == b"#!/bin/sh\npg_dumpall\n"
 
 
+def test_apache_that_a_restore_could_not_stop_is_refused(project):
+    text = "cluster_port = 8001\n" + SETTINGS.replace(
+        "files = {}", 'packages = ["libapache2-mod-php"]'
+    )
+    with pytest.raises(CommandError, match='Add "apache2" to `units`'):
+        build(project, text)
+    build(project, text.replace('units = ["postgresql"', 'units = ["postgresql", "apache2"'))
+    build(project, text.replace("8001", "80"))
+
+
 def test_restic_from_files_replaces_the_package(project):
     text = SETTINGS.replace("files = {}", 'files = { "/usr/local/bin/restic" = "dump.sh" }')
     assert build(project, text)[0]["packages"] == ["rclone"]

@@ -104,14 +104,19 @@ def describe_interrupted_work(survey: NodeSurvey) -> Iterator[str]:
     yield from survey.describe_running_restore()
 
 
-def describe_plan(survey: NodeSurvey, stop: ServiceStop) -> Iterator[str]:
-    """Yield the lines that tell the operator what `stop` is about to do."""
+def describe_risks(survey: NodeSurvey, stop: ServiceStop) -> Iterator[str]:
+    """Yield a warning for the work that the stop interrupts, and for the work that goes on."""
     yield from describe_interrupted_work(survey)
     if cron_files := survey.reports[stop.node].hold.cron_files:
         yield (
             f"warning: cron keeps running the jobs in {format_name_list(cron_files)}. If they use"
             f" the data, stop cron on {stop.node} until you have finished."
         )
+
+
+def describe_plan(survey: NodeSurvey, stop: ServiceStop) -> Iterator[str]:
+    """Yield the lines that tell the operator what `stop` is about to do."""
+    yield from describe_risks(survey, stop)
     yield from survey.errors.values()
     earlier_node = survey.stop.node
     if earlier_node not in ("", stop.node):
