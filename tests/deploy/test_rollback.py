@@ -253,6 +253,17 @@ def test_rollback_moves_the_service_only_for_a_secret_that_the_base_uses(shop, o
     assert_names(output, "file /opt/app/v: changed", way)
 
 
+def test_rollback_warns_before_it_shortens_the_retention_of_backups(shop):
+    table = (
+        'disk_gib = 4\n[service]\nunits = "app"\ndirectories = ["/srv/app"]\n'
+        '[backup]\nrepository = "restic"\nfiles = ["/srv/app"]\n'
+    )
+    shop.publish("one", lines=f"{table}keep_days = 7", restic="A=b")
+    shop.publish("two", "three", lines=f"{table}keep_days = 365", restic="A=b")
+    outputs = [shop.cluster.run("rollback", *words, input="n\n").output for words in ([], ["one"])]
+    assert ["[backup]" in output for output in outputs] == [False, True]
+
+
 def test_agent_of_the_previous_release_accepts_a_release_of_rollback(shop, tmp_path):
     extract_release(PREVIOUS_RELEASE, tmp_path / "old")
     shop.publish("one", "two")

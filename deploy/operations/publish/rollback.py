@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import click
 
+from agent.backup.records import TABLE_PATH
 from agent.config.release import PublishedVersion
 from agent.version.install.description import DESCRIPTION_NAME, INSTALLER_NAME
 from deploy import CommandError
@@ -26,7 +27,7 @@ from deploy.release.edit import drop_expired_directives, validate_key_is_current
 from deploy.release.published_secrets import have_same_files
 from deploy.release.service_stop import record_version_in_stop
 from deploy.release.site_releases import ReleaseSite, SignedRelease, download_version_files
-from deploy.release.version_changes import LocalVersion
+from deploy.release.version_changes import LocalVersion, Version
 from deploy.release.version_encryption import (
     EncryptedVersion,
     build_published_version,
@@ -47,6 +48,10 @@ from deploy.status.judging.version_history import (
 CONSEQUENCES = (
     "Migrations and other changes to your data stay. The next `publish` applies your checkout"
     " again, so correct or revert it first."
+)
+BACKUP_WARNING = (
+    "warning: that version has another [backup] table, or none. Its next backup deletes those that"
+    " its table does not keep. Without a table, there are no backups and no `restore`."
 )
 REPUBLISH_HINT = "Restore the version's files, and run `active-passive publish`."
 
@@ -113,6 +118,9 @@ def prepare_rollback(
     setup = download_past_version(site, target, key_file)
     entry = build_entry(cluster, target, setup, with_old_secrets=options.with_old_secrets)
     session.echo(describe_target(target, entry))
+    table = identify_backup_table(cluster.serving_version)
+    if table and table != identify_backup_table(cluster.open_version(target.entry)):
+        session.echo(BACKUP_WARNING)
 
     before = drop_expired_directives(previous.release, session.now())
     if before.application and before.application.version == entry.version:
@@ -195,6 +203,11 @@ def describe_target(target: PastVersion, entry: PublishedVersion) -> str:
     if entry.version != target.name:
         text += f" With today's secrets, its name is {entry.version}."
     return text
+
+
+def identify_backup_table(version: Version) -> str | None:
+    """Return the digest of a version's `[backup]` table, or None if it has none."""
+    return version.digests.get(version.sources.get(TABLE_PATH, ""))
 
 
 def read_service_table(setup: Mapping[str, bytes]) -> Service | None:
