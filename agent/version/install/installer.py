@@ -10,6 +10,7 @@ import shlex
 import sys
 from pathlib import Path
 
+from agent.backup.records import BACKUP_TIMER
 from agent.util.files import write_atomic
 from agent.util.paths import SHIPPED_UNITS_PATH
 from agent.util.programs import ProgramError, run_program
@@ -144,7 +145,7 @@ def prepare_for_setup_script(service: NodeService) -> None:
     create_service_accounts(units)
     # A new directory belongs to the user of a unit. If no unit is listed, or one cannot be loaded,
     # the script may yet install it, so the directories wait until the script has run.
-    if service.units and find_unit_load_error(units) is None:
+    if set(service.units) - {BACKUP_TIMER} and find_unit_load_error(units) is None:
         create_missing_directories(service.directories, units, before_setup_script=True)
     align_account_ids(ROOT, service.directories, read_ids_on_shared_disk())
 
