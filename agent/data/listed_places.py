@@ -5,7 +5,7 @@ whose content may stay behind on a node.
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import PurePath
 
 from agent.directories.path_rules import MOUNT_POINT
@@ -39,9 +39,8 @@ MAIL_PLACES = (
     "/var/spool/smtpd",
 )
 """A mail server that runs on every node also delivers what is left here after a move."""
-MAIL_SERVER_PATTERN = re.compile(
-    r"(courier[\w-]*|cyrus-imapd|dovecot|exim4|nullmailer|opensmtpd|postfix|sendmail)[.@]"
-)
+MAIL_SERVER_PATTERN = re.compile(r"(courier[\w-]*|exim4|nullmailer|opensmtpd|postfix|sendmail)[.@]")
+MAILBOX_SERVERS = ("cyrus-imapd.", "dovecot.")  # These have no queue.
 
 # The installer makes writes to other places fail, and the agent finds those in the journal.
 CONFINEMENT_DROP_IN = "zz-writes-of-cluster.conf"  # With zz, it follows the operator's drop-ins.
@@ -66,5 +65,10 @@ def list_places_without_entry(units: Iterable[str], homes: Iterable[str]) -> lis
     `units` has the names of the service's units. If a mail server is among them, the mail queues
     and mailboxes are the service's data.
     """
-    mail_places = () if any(map(MAIL_SERVER_PATTERN.match, units)) else MAIL_PLACES
+    mail_places: Sequence[str] = MAIL_PLACES
+    for unit in units:
+        if MAIL_SERVER_PATTERN.match(unit):
+            mail_places = ()
+        elif unit.startswith(MAILBOX_SERVERS):
+            mail_places = [place for place in mail_places if place != "/var/mail"]
     return [*PLACES_WITHOUT_ENTRY, *mail_places, *list_home_caches(homes)]
