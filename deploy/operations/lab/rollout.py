@@ -39,6 +39,7 @@ class LabMonitor(RolloutMonitor):
         self.fallback = Fallback(session)
         self.last_progress_at = time.monotonic()
         self.has_stalled = False
+        self.started_nodes: set[str] = set()
 
     def build_request(self) -> ChangeRequest:
         """Return a request that also waits for nodes that are still starting their agent."""
@@ -83,7 +84,10 @@ class LabMonitor(RolloutMonitor):
         """Print progress, and return whether the rollout has failed or stalled."""
         self.report_nodes(view, get_version(release))
         grace_seconds = choose_grace_seconds(view, release)
-        if grace_seconds is None:
+        # A first start is progress, even if the service has failed on another node.
+        starting_nodes = {node.node for node in view.nodes if node.reason_code == "starting"}
+        if grace_seconds is None or starting_nodes - self.started_nodes:
+            self.started_nodes |= starting_nodes
             self.last_progress_at = time.monotonic()
         else:
             self.has_stalled = time.monotonic() - self.last_progress_at >= grace_seconds
