@@ -78,6 +78,13 @@ def test_example_of_the_previous_release_upgrades_and_keeps_its_writes(name, tmp
         assert_all_nodes_serve_with_agent_of(current)
         assert "A failover would" not in run_in_project(current, project, "status")
 
-        if name == "mariadb":
+        if name == "shop":
+            settings = lab.config.read_text()
+            lab.edit("\nunits =", '\nkeep_running = ["postgresql", "nginx"]\nunits =')
+            run_in_project(current, project, "publish")
+            (project / "VERSION").write_text("2\n")
+            assert "restarts in place" in run_in_project(current, project, "publish")
+            lab.config.write_text(settings)
+        if name in ("mariadb", "shop"):
             run_in_project(released, project, "publish", "--downgrade")
             assert_all_nodes_serve_with_agent_of(released)
