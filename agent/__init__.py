@@ -6,7 +6,7 @@ package, a package with an `__init__.py` is not shadowed by an `agent` module la
 
 from pathlib import Path
 
-__version__ = "0.18.0"
+__version__ = "0.19.0"
 
 
 class ConfigError(Exception):
