@@ -215,7 +215,10 @@ def run_one_off_command(unit_name: str, command: list[str], use_terminal: bool) 
         signal.signal(number, lambda received, _: sys.exit(SIGNAL_EXIT_CODE_BASE + received))
     try:
         if not PATHS.start_allowed_flag.exists():
-            raise NotRunError("The node is no longer active. Run the command again.")
+            raise NotRunError(
+                "The node is no longer active, so run the command again. If your service has no"
+                " units, use `active-passive shell` instead."
+            )
         result = run_as_service(show_service(unit_name), command, use_terminal=use_terminal)
         exit_code, message = explain_result(result)
     except NotRunError as error:
