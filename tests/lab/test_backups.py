@@ -184,7 +184,6 @@ def test_restore_whose_node_crashes_is_finished_on_another_node_and_undone(pausi
         has_refused = "journalctl -b -u active-disk | grep 'restore --undo'"
         lab.wait_for("a refusal", lambda: succeeds(lab, node, has_refused), SLOW_SECONDS)
         assert not succeeds(lab, node, "journalctl -b | grep 'Starting postgresql@'")
-        print(run_slow_command("status", code=2))
 
         run_block(f"active-passive restore --yes {backup_id}")
         assert client.application.read(LOAD_BALANCER_IP) == saved_rows
