@@ -16,6 +16,7 @@ from tests.lab.support.upgrades import (
     copy_checkout_with_short_trial,
     extract_release_with_lab,
     skip_without_commit,
+    upgrade_service,
 )
 from tests.support.released import PREVIOUS_RELEASE
 
@@ -86,5 +87,5 @@ def test_example_of_the_previous_release_upgrades_and_keeps_its_writes(name, tmp
             assert "restarts in place" in run_in_project(current, project, "publish")
             lab.config.write_text(settings)
         if name in ("mariadb", "shop"):
-            run_in_project(released, project, "publish", "--downgrade")
+            upgrade_service(lab, released)  # This adds --downgrade.
             assert_all_nodes_serve_with_agent_of(released)
