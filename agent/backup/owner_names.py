@@ -35,6 +35,16 @@ def map_changed_ids(tags: Mapping[str, str], kind: OwnerKind) -> dict[int, int]:
     return {old: new for old, new in ids.items() if old != new}
 
 
+def pass_on_files_of_root(root: Path) -> None:
+    """Give a directory's owner the files that a script has created there as root."""
+    owner = root.stat()
+    if owner.st_uid == 0:
+        return
+    for path, status in walk_tree(root):
+        if status.st_uid == 0:
+            os.lchown(path, owner.st_uid, owner.st_gid)
+
+
 def correct_owners(root: Path, tags: Mapping[str, str]) -> None:
     """Give restored files to the users and groups that have the same names as in the backup."""
     users = map_changed_ids(tags, USERS)

@@ -26,7 +26,7 @@ from agent.backup.catalog import (
     read_snapshots,
     select_parts,
 )
-from agent.backup.owner_names import correct_owners
+from agent.backup.owner_names import correct_owners, pass_on_files_of_root
 from agent.backup.records import (
     RESTORE_RECORD_NAME,
     RESTORE_STOP_PREFIX,
@@ -62,8 +62,8 @@ def match_part(snapshot: Snapshot, directory: str, table: BackupTable) -> tuple[
         is_dump = True
     if is_dump and directory not in table.dumps:
         raise BackupError(
-            f"The backup has a dump of {directory}. Add its script to `dumps` in [backup], and"
-            " publish."
+            f"The backup has a dump of {directory}. If it is this service's backup, add that"
+            " directory's script to `dumps` in [backup], and publish."
         )
     return directory, Part(snapshot, table.dumps[directory] if is_dump else "")
 
@@ -267,6 +267,7 @@ def run_restore(
                 arguments = ("dump", part.snapshot.snapshot_id, part.snapshot.paths[0])
                 load = [*WITHOUT_NETWORK, part.script, "load"]
                 repository.feed(arguments, load, f"`{part.script} load`")
+                pass_on_files_of_root(disk.get_copy(directory))
             else:
                 print(f"Restoring the files in {directory}.")
                 restore_files(disk, repository, directory, part)

@@ -269,6 +269,14 @@ def test_share_below_a_directory_is_never_moved_or_emptied(node):
         subprocess.run(["umount", share], check=True)
 
 
+@pytest.mark.skipif(os.getuid() != 0, reason="needs root to give files away")
+def test_files_that_a_script_loads_as_root_belong_to_the_service(node):
+    os.chown(node.database, 544, 545)
+    node.restore()
+    status = (node.database / "table").stat()
+    assert (status.st_uid, status.st_gid) == (544, 545)
+
+
 def test_failed_load_leaves_the_restore_unfinished_and_nothing_else_touches_the_data(node):
     parts = node.find_parts()
     (node.home / "fail").touch()
