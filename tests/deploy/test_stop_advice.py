@@ -144,6 +144,22 @@ def test_status_advises_only_stop_or_start(phases, phase, headline, commands, ex
     assert "operator has started" not in text
 
 
+def test_unfinished_restore_is_to_be_repeated_or_undone(cluster, phases):
+    phases.held(backup={"restore_unfinished": True})
+    assert list_commands(cluster) == ["restore --undo"]
+
+
+def test_failed_start_after_a_restore_offers_its_undoing(cluster):
+    phases = Phases(cluster, lacks_record=False)
+    record = RECORD | {"restore": "restore-1"}
+    phases.hold_standby("node2", record)
+    phases.hold_standby("node3", record)
+    fields = fail_units("db.service") | phases.list_fields(is_held=False, record=record)
+    cluster.set_status("node1", "passive", **fields)
+    cluster.balancer.pages.clear()
+    assert list_commands(cluster)[-1] == "restore --undo"
+
+
 def test_failed_start_leads_to_the_log_of_its_own_node(cluster, phases):
     phases.start_failed()
     assert [each for each in list_commands(cluster) if each.startswith("logs")] == ["logs node1"]

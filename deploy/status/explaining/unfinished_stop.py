@@ -7,6 +7,7 @@ other one, such as `undrain`, would undo only a part of it.
 from collections.abc import Sequence
 from dataclasses import replace
 
+from agent.backup.records import RESTORE_STOP_PREFIX
 from agent.config.service_stop import ServiceStop
 from agent.service.systemd import DISK_UNIT, omit_service_check
 from deploy.status.explaining.hints import READ_LOGS, escape_backticks, format_name_list
@@ -21,6 +22,7 @@ STOPPED_VERDICT = "Clients are NOT served, because the service is stopped for wo
 NO_FAILOVER_VERDICT = "No standby can take over, because `stop` is not completely undone."
 RUN_START = "run `active-passive start`"
 RUN_STOP = "run `active-passive stop`"
+RUN_UNDO = "run `active-passive restore --undo`"
 HOLD_WARNING_CODES = ("stopped_by_hand", "last_start_failed")
 """The warnings that a hold causes, or that `start` puts right."""
 JOB_WARNING_CODES = ("job_interrupted", "job_missed")
@@ -70,6 +72,8 @@ def describe_service_stop(nodes: Sequence[NodeView]) -> tuple[str, str]:
     resume = _prepend_version_of_start(nodes, f"When the data is ready, {RUN_START}")
     candidates = [node for node in nodes if node.has_fresh_status and not node.drained]
     holder = next((node for node in nodes if node.role == "active"), None)
+    if holder and holder.backup and holder.backup.is_restore_unfinished:
+        resume = f"Unless the restore is still running, repeat it, or {RUN_UNDO}"
     if holder and DISK_UNIT not in holder.failed_units:
         if others := [node.node for node in candidates if node is not holder]:
             risk = f"The data can move to {format_name_list(others)}"
@@ -94,7 +98,10 @@ def advise_after_failed_start(nodes: Sequence[NodeView]) -> str:
         f"Before you touch the data again, {RUN_STOP} When the cause is fixed, and also if the"
         f" service comes up by itself, {RUN_START}"
     )
-    if find_stop(nodes).canary:
+    stop = find_stop(nodes)
+    if stop.restore_id.startswith(RESTORE_STOP_PREFIX):
+        advice += f" To bring back the data from before the restore, {RUN_UNDO}"
+    if stop.canary:
         return advice  # The headline names the version that `start` has tried.
     return _prepend_version_of_start(nodes, advice)
 
