@@ -61,7 +61,7 @@ def permit_backups(
         raise BackupError(
             f"The repository already has backups named {name}, and new ones would make those"
             " expire. If this cluster has the data that they are to go on with, run"
-            " `active-passive backup --take-over`."
+            " `active-passive backup --take-over`. Otherwise give it another RESTIC_REPOSITORY."
         )
     with disk.lock():
         disk.write(JOB_RECORD_NAME, JobRecord(repository_id, name))

@@ -115,7 +115,7 @@ class StartJudge:
             if time.monotonic() - self.check_began_at > self.check_limit_seconds:
                 self.problem = (
                     f"{read_check_failure(self.paths, units) or 'the check did not pass'} for"
-                    f" {self.check_limit_seconds:.0f} s after the restart; if the service needs"
-                    " longer to start, raise `silence_seconds`, or give its unit Type=notify"
+                    f" {self.check_limit_seconds:.0f} s after the restart; if the build is sound"
+                    " but slow to start, raise `silence_seconds`, or give its unit Type=notify"
                 )
         return not waiting and not self.problem
