@@ -47,7 +47,12 @@ LAYERS = {
     ),
     "agent updates": ("agent.update", "agent.version.rollout"),
     "agent runtime": ("agent.runtime",),
-    "fitness checks": ("agent.fitness", "agent.version.rollout.rollout_feature"),
+    "fitness checks": (
+        "agent.fitness",
+        "agent.version.rollout.follow_switch",
+        "agent.version.rollout.rollout_feature",
+        "agent.version.rollout.version_trial",
+    ),
     # The safety path ends here, so it cannot depend on the next two layers.
     "reports": ("agent.reporting",),
     "optional features": ("agent.features", "agent.features.notifications"),
