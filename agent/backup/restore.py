@@ -264,7 +264,9 @@ def run_restore(
         for directory, part in parts.items():
             if part.script:
                 print(f"Loading the dump of {directory}.")
-                arguments = ("dump", part.snapshot.snapshot_id, part.snapshot.paths[0])
+                paths = part.snapshot.paths
+                path = RECIPE_DUMP_PATH if RECIPE_DUMP_PATH in paths else paths[0]
+                arguments = ("dump", part.snapshot.snapshot_id, path)
                 load = [*WITHOUT_NETWORK, part.script, "load"]
                 repository.feed(arguments, load, f"`{part.script} load`")
                 pass_on_files_of_root(disk.get_copy(directory))

@@ -185,7 +185,8 @@ def run_start(session: ClusterSession, *, allow_empty: bool) -> None:
     validate_restore_is_finished(survey)
     if not allow_empty and (problem := explain_missing_data(survey)):
         raise CommandError(
-            f"Nothing was changed. {problem} To start the service anyway, add --allow-empty."
+            f"The service stays stopped. {problem} To start it anyway, run"
+            " `active-passive start --allow-empty`."
         )
     for warning in [*survey.describe_running_restore(), *describe_interruption_of_clients(survey)]:
         session.echo(warning)
