@@ -15,6 +15,10 @@ DISK_PROGRAM = ("/usr/bin/python3", "-B", "/etc/bootstrap/disk.py")
 DISK_EXIT_REFUSED = 2
 OWNER_LISTS = {USER: ".owners", GROUP: ".groups"}  # agent/directories/owners.py writes these.
 DYNAMIC_STATE_PARENT = "/var/lib/private"
+PHP_CONFIG_DIR = Path("/etc/php")
+PHP_SERVERS = ("apache2", "fpm")
+PHP_AS_UNIT = {"Id": "PHP", "User": "www-data", "Group": "www-data", "DynamicUser": "no"}
+"""These servers start as root and change to this account, so their units have no `User=`."""
 
 
 def has_shared_disk() -> bool:
@@ -70,23 +74,39 @@ def is_named_after_custom_unit(directory: Path, units: ServiceUnits) -> bool:
     return bool(matching) and not any(map(is_packaged_unit, matching))
 
 
-def guess_unit_for_directory(directory: Path, units: ServiceUnits) -> UnitProperties | None:
+def has_php_server() -> bool:
+    """Return whether PHP-FPM or Apache's module for PHP is installed."""
+    return any(path.name in PHP_SERVERS for path in PHP_CONFIG_DIR.glob("*/*"))
+
+
+def guess_unit_for_directory(
+    directory: Path, units: ServiceUnits, shared_directories: Collection[str] = ()
+) -> UnitProperties | None:
     """Return the systemd unit whose `User=` should own a new directory, or None for root.
 
     This is the unit that the directory is named after, or else the first one that has a user. But a
-    directory named after the operator's custom unit never goes to a unit from a Debian package.
+    directory named after the operator's custom unit never goes to a unit from a Debian package. PHP
+    comes before such units, and one whose own directory is shared already comes last.
     """
     if directory.is_relative_to(DYNAMIC_STATE_PARENT):
         return None  # systemd gives it to the unit's dynamic user at each start.
     servers = list_server_units(units)
     # Other units count only if there is no server, because a backup job often runs as another user.
     candidates = [unit for unit in servers or units.all if unit.get("User")]
-    if is_named_after_custom_unit(directory, units):
-        candidates = [unit for unit in candidates if not is_packaged_unit(unit)]
+    custom_units = [unit for unit in candidates if not is_packaged_unit(unit)]
+    if is_for_custom_unit := is_named_after_custom_unit(directory, units):
+        candidates = custom_units
     for unit in candidates:
         if is_named_after_unit(directory, unit):
             return unit
-    return candidates[0] if candidates else None
+    if has_php_server() and not is_for_custom_unit:
+        return custom_units[0] if custom_units else PHP_AS_UNIT
+
+    def has_its_directory(unit: UnitProperties) -> bool:
+        is_named = any(is_named_after_unit(Path(path), unit) for path in shared_directories)
+        return is_named and is_packaged_unit(unit)
+
+    return min(candidates, key=has_its_directory, default=None)
 
 
 def create_directory(directory: Path, unit: UnitProperties | None) -> None:
@@ -122,7 +142,8 @@ def create_missing_directories(
         if directory.exists():
             continue
         try:
-            create_directory(directory, guess_unit_for_directory(directory, units))
+            unit = guess_unit_for_directory(directory, units, shared_directories)
+            create_directory(directory, unit)
         except (RefusalError, ProgramError) as error:
             if not before_setup_script:
                 raise

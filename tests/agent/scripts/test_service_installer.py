@@ -64,6 +64,29 @@ def test_missing_directory_is_created_for_the_application(node, units, directory
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("units", "php_server", "directory", "owner"),
+    [
+        (["mariadb"], "apache2", "/srv/blog/uploads", "www-data"),
+        (["redis-server", "mariadb"], "fpm", "/srv/blog/uploads", "www-data"),
+        (["mariadb", "web"], "fpm", "/srv/blog/uploads", "shop"),
+        (["mariadb"], "fpm", "/srv/mysql/logs", "mysql"),
+        (["mariadb", "web"], "cli", "/srv/uploads", "shop"),
+        (["redis-server", "mariadb", "web"], "cli", "/srv/data", "redis"),
+        (["mariadb"], "cli", "/srv/logs", "mysql"),
+    ],
+)
+def test_database_gets_a_second_directory_only_if_nothing_else_wants_it(
+    node, units, php_server, directory, owner
+):
+    node.write(f"/etc/php/8.4/{php_server}/php.ini")
+    table = make_table(units, ["/var/lib/mysql", directory])
+    table += '\nlocal_directories = ["/var/lib/redis"]'
+    node.install(table, {"web.service": "[Service]\nUser=shop\n"})
+    assert node.shell(f"stat -c %U {directory}") == owner
+
+
+@pytest.mark.slow
 def test_directory_of_a_dynamic_user_is_refused_with_advice_that_works(node):
     files = {"billing.service": "User=billing\nDynamicUser=yes\n"}
     output = node.install(make_table(["billing"], ["/var/lib/billing"]), files, code=EXIT_EXPLAINED)

@@ -16,7 +16,7 @@ from deploy.cluster.setup_files import format_checksums
 from deploy.release.edit import build_agent
 from deploy.release.version_content import build_version_files
 
-USER_IDS = {"shop": 701, "redis": 702, "mysql": 703}
+USER_IDS = {"www-data": 33, "shop": 701, "redis": 702, "mysql": 703}
 # `show` prints the properties of a unit file, or of the file that an alias links to. As with
 # systemd, each property appears once.
 FAKE_SYSTEMCTL = r"""
@@ -67,7 +67,7 @@ class InstallerNode:
         self.fake_program = node.fake_program
         self.root = Path(f"/proc/{node.process.pid}/root")
         self.directory = directory
-        node.shell("mount -t tmpfs none /usr/local; rm -rf /etc/apache2 /etc/postgresql")
+        node.shell("mount -t tmpfs none /usr/local; rm -rf /etc/apache2 /etc/php /etc/postgresql")
         node.fake_program("systemctl", FAKE_SYSTEMCTL)
         node.fake_program("apache2ctl", FAKE_APACHECTL)
         node.fake_program("dpkg-query", "")
