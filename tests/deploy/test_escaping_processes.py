@@ -141,6 +141,16 @@ def test_cron_file_that_would_not_run_is_refused(destination, text, remedy):
     assert_names(str(error.value), "cluster.toml", destination, remedy)
 
 
+def test_yearly_script_is_accepted_if_a_crontab_runs_it():
+    files = {
+        "shop.service": PLAIN_UNIT,
+        "bill": "#!/bin/sh\nbill\n",
+        "yearly": "@yearly root run-parts /etc/cron.yearly\n",
+    }
+    table = 'files = { "/etc/cron.yearly/bill" = "bill", "/etc/cron.d/yearly" = "yearly" }\n'
+    assert "bill" in build(files, SERVICE + table)
+
+
 @pytest.mark.parametrize("time", ["*/90 0-23 31 12 7", "05,59 00 1 jan-mar Sun", "@midnight"])
 def test_cron_time_at_the_limits_is_accepted(time):
     assert build_with_file("/etc/cron.d/billing", f"{time} root bill 99\n")

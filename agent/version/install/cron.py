@@ -173,12 +173,6 @@ def convert_cron_file(path: str, content: bytes) -> dict[str, bytes]:
     if path == SYSTEM_CRONTAB or directory == "/etc/cron.d":
         texts = convert_crontab(path, content.decode(errors="surrogateescape"))
         return {key: text.encode(errors="surrogateescape") for key, text in texts.items()}
-    if directory == "/etc/cron.yearly":
-        raise make_cron_refusal(
-            f"Debian's cron would never run {path}; install the script as"
-            f" /usr/local/bin/{name}, and add a file in /etc/cron.d with the line"
-            f" `@yearly root /usr/local/bin/{name}`"
-        )
     if not content.startswith(EXECUTABLE_PREFIXES):
         raise make_cron_refusal(f"cron cannot run {path}; begin the file with the line #!/bin/sh")
     program = get_cron_job_path(path)
