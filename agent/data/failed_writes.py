@@ -31,12 +31,17 @@ MAX_NAMED_PATHS = 3
 KERNEL_TREES = ("/dev", "/proc", "/sys")
 TEMPORARY_TREES = ("/tmp", "/var/tmp")  # noqa: S108
 HOMES_OF_ALL_NODES = ("/", "/root")  # An account without a home has "/".
+UNEXPANDED_HOME = "/~"  # Gunicorn tries to create this if it cannot look up its user's home.
 
 WRITE_REMEDY = (
     "your own units may write only to listed places. Data belongs in one of `directories` in"
     " [service]: give it a directory of its own, without code and outside /root, and list that"
     " directory by its absolute path. List a directory in `local_directories` only if a move may"
     " lose its content"
+)
+PERMISSION_REMEDY = (
+    "If the file is an SQLite database in a listed place, give it and its directory to the unit's"
+    " user"
 )
 UPLOAD_REMEDY = (
     "let the program create its temporary files in the place where they end up. For most programs,"
@@ -73,7 +78,9 @@ class FailedWrite(NamedTuple):
     @property
     def remedy(self) -> str:
         """What to do, as far as that is known without a look at the node."""
-        return self.rename_remedy or WRITE_REMEDY
+        if self.rename_remedy:
+            return self.rename_remedy
+        return WRITE_REMEDY if self.path else f"{WRITE_REMEDY}. {PERMISSION_REMEDY}"
 
 
 def find_unwritable_path(message: str) -> str | None:
@@ -120,7 +127,9 @@ def find_failed_writes(
         if FAILED_RENAME_PATTERN.search(message, 0, MAX_MESSAGE_CHARS):
             writes.append(FailedWrite(unit, rename_remedy=choose_rename_remedy(message)))
         path = find_unwritable_path(message)
-        if path is not None and not is_inside_any(PurePosixPath(path), ignored):
+        if path is None or path.endswith(UNEXPANDED_HOME):
+            continue
+        if not is_inside_any(PurePosixPath(path), ignored):
             writes.append(FailedWrite(unit, path))
     return select_distinct_writes(writes)
 

@@ -44,8 +44,16 @@ def test_no_entry_is_advised_where_none_would_help():
     assert explain_failed_writes(messages, ["/var/lib/wiki"]) == []
 
 
-def test_gunicorn_of_an_account_without_a_home_causes_no_advice():
-    message = "Control server error: [Errno 30] Read-only file system: '/.gunicorn'"
+@pytest.mark.wording
+def test_advice_for_sqlite_also_names_the_owner():
+    message = "sqlite3.OperationalError: attempt to write a readonly database"
+    (advice,) = explain_failed_writes([("wiki.service", message)])
+    assert_names(advice, "the unit's user")
+
+
+@pytest.mark.parametrize("path", ["/.gunicorn", "/opt/wiki/~"])
+def test_gunicorn_of_an_account_without_a_home_causes_no_advice(path):
+    message = f"Control server error: [Errno 30] Read-only file system: '{path}'"
     assert explain_failed_writes([("wiki.service", message)]) == []
 
 
