@@ -44,6 +44,13 @@ def has_only_vanished_files(errors: str) -> bool:
     return bool(lines) and all(line.endswith("no such file or directory") for line in lines)
 
 
+def unwrap_error(line: str) -> str:
+    """Return the text of an error. With --json, restic 0.17 and newer print it inside an object."""
+    with contextlib.suppress(ValueError, KeyError, TypeError):
+        return str(json.loads(line)["message"])
+    return line
+
+
 class Repository:
     """The restic repository that a secret names."""
 
@@ -80,7 +87,8 @@ class Repository:
             ):
                 remedy = self.advise(arguments[0], errors)
                 summary = f"`restic {arguments[0]}` {problem}.{remedy}"
-                raise BackupError("\n".join([*errors.splitlines()[-MAX_ERROR_LINES:], summary]))
+                lines = map(unwrap_error, errors.splitlines()[-MAX_ERROR_LINES:])
+                raise BackupError("\n".join([*lines, summary]))
             output.seek(0)
             return output.read(MAX_OUTPUT_BYTES).decode(errors="replace")
 

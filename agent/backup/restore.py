@@ -49,12 +49,14 @@ class Part(NamedTuple):
     """The snapshot that fills one directory."""
 
     snapshot: Snapshot
+    path: str  # This is in the snapshot.
     script: str  # This loads a dump. It is empty for files.
 
 
 def match_part(snapshot: Snapshot, directory: str, table: BackupTable) -> tuple[str, Part]:
     """Return the directory for a snapshot's path, and how to fill it. Raises `BackupError`."""
     is_dump = PART_TAG in snapshot.tags and "dump" in snapshot.tags
+    path = snapshot.paths[0] if is_dump else directory
     if directory == RECIPE_DUMP_PATH:
         if len(table.dumps) != 1:
             raise BackupError(f"To load {directory}, `dumps` in [backup] needs exactly one entry.")
@@ -65,7 +67,7 @@ def match_part(snapshot: Snapshot, directory: str, table: BackupTable) -> tuple[
             f"The backup has a dump of {directory}. If it is this service's backup, add that"
             " directory's script to `dumps` in [backup], and publish."
         )
-    return directory, Part(snapshot, table.dumps[directory] if is_dump else "")
+    return directory, Part(snapshot, path, table.dumps[directory] if is_dump else "")
 
 
 def find_parts(
@@ -264,9 +266,7 @@ def run_restore(
         for directory, part in parts.items():
             if part.script:
                 print(f"Loading the dump of {directory}.")
-                paths = part.snapshot.paths
-                path = RECIPE_DUMP_PATH if RECIPE_DUMP_PATH in paths else paths[0]
-                arguments = ("dump", part.snapshot.snapshot_id, path)
+                arguments = ("dump", part.snapshot.snapshot_id, part.path)
                 load = [*WITHOUT_NETWORK, part.script, "load"]
                 repository.feed(arguments, load, f"`{part.script} load`")
                 pass_on_files_of_root(disk.get_copy(directory))

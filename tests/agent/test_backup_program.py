@@ -342,6 +342,13 @@ def test_repository_that_cannot_be_opened_is_explained(node, mistake, remedy):
     assert not (node.home / "absent").exists()
 
 
+def test_error_of_a_newer_restic_is_shown_as_text(node, fake_program):
+    error = '{"message_type":"exit_error","code":10,"message":"Fatal: repository does not exist"}'
+    fake_program("restic", f"echo '{error}' >&2; exit 10")
+    with pytest.raises(BackupError, match=r"^Fatal: repository does not exist\n"):
+        read_snapshots(node.open_repository())
+
+
 def test_plan_without_the_shared_disk_says_so(node):
     shutil.rmtree(node.disk.root)
     with pytest.raises(NoDiskError):
