@@ -23,6 +23,7 @@ from agent.version.install.description import (
     LISTEN_PREFIX,
 )
 from deploy.cluster.service import Service
+from deploy.release.backup_job import add_backup_job
 from deploy.release.directory_steps import is_below
 from deploy.release.parts import merge_digests_of_parts
 from deploy.release.signing import ENCRYPTION_OVERHEAD_BYTES, run_openssl_enc
@@ -174,7 +175,7 @@ def describe_versions(old: Version, new: Version, service: Service | None) -> It
     elif old.table.get("revision") != new.table.get("revision"):
         yield "[service]: installed again, because active-passive has a different installer"
     yield from describe_entries("file ", old.list_setup_files(), new.list_setup_files())
-    yield from describe_sources(old, new, service.files if service else {})
+    yield from describe_sources(old, new, add_backup_job(service).files if service else {})
 
 
 def format_value(value: object) -> str:

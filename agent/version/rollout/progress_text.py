@@ -50,7 +50,7 @@ def describe_rollout_progress(
             message = f"the rollout of version {version} has skipped the node, which keeps trying"
         return Reason("application_waits", message, version=version)
     if is_version_installed(paths, state):
-        message = describe_version_trial(version, result)
+        message = describe_version_trial(paths, version, result)
         return Reason("application_on_trial", message, version=version)
     return describe_version_setup(version, find_version_setup_problem(paths, state))
 
@@ -100,9 +100,11 @@ def describe_rollout_wait(version: str, step: RolloutStep, context: ClusterConte
     return f"the node will install version {version} after {step.node} ({delay})"
 
 
-def describe_version_trial(version: str, result: CycleResult) -> str:
+def describe_version_trial(paths: Paths, version: str, result: CycleResult) -> str:
     """Return a status message for a node that has installed a new version and is to test it."""
     if result.state.role == RolePhase.STARTING:
+        if paths.disk_check_flag.exists():
+            return f"version {version} will start when the check of the shared disk has ended"
         return (
             f"clients are not served until version {version} completes its first start,"
             f" which may take up to {result.context.start_timeout_seconds:.0f} s"

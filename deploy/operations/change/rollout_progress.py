@@ -239,7 +239,7 @@ class RolloutMonitor:
         if serving_seconds is not None and (trial := describe_trial(view.nodes)):
             # These sentences promise a way back, but the node sees no reason to take it.
             summary = summary.replace(f" {trial}", "")
-        self.progress.report("clients", summary.rstrip("."))
+        self.progress.report("outage", summary.rstrip("."))
         # After a slow start, the load balancer still needs its usual time to follow.
         if serving_seconds and serving_seconds > PLANNED_MOVE_SECONDS:
             self.progress.report("warning", UNSEEN_OUTAGE_WARNING)
