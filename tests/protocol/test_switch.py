@@ -55,6 +55,25 @@ def test_bad_build_is_undone_in_place_and_the_next_one_passes(cluster, fault):
     assert not list_installations(cluster)
 
 
+@LONG
+@pytest.mark.sample(None)
+@pytest.mark.parametrize(("start_seconds", "limit_seconds"), [(60, 600), (800, 800)])
+def test_start_in_place_may_take_ten_minutes_or_start_seconds(
+    cluster, start_seconds, limit_seconds
+):
+    for name, context in cluster.contexts.items():
+        service = context.service._replace(start_seconds=start_seconds)
+        cluster.contexts[name] = context._replace(service=service)
+    cluster.version_faults["two"] = "waits"
+    cluster.change("two")
+    cluster.wait_for(lambda: cluster.get_phase("node1") == SwitchPhase.RESTARTING)
+    cluster.run_for(limit_seconds - 10)
+    assert cluster.get_phase("node1") == SwitchPhase.RESTARTING
+    cluster.run_for(30)
+    assert cluster.list_serving_versions() == ["one"]
+    assert cluster.active_history() == ["node1"]
+
+
 def test_crash_of_the_server_during_the_trial_is_undone_in_place(cluster):
     begin_trial(cluster)
     cluster.crash_server()

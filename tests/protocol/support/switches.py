@@ -23,7 +23,12 @@ from agent.version.download.fetch_files import prepare_work_dir
 from agent.version.install.description import BASE_NAME, DESCRIPTION_NAME, NodeService
 from agent.version.install.setup_state import SetupError, SetupPaths
 from agent.version.install.units import BUILD_ID_PATH, UNIT_DIR
-from agent.version.switch.order import SWITCH_UNIT, read_switch_order, read_switch_report
+from agent.version.switch.order import (
+    SWITCH_UNIT,
+    SwitchPhase,
+    read_switch_order,
+    read_switch_report,
+)
 from agent.version.switch.restart import GATE_UNIT
 from agent.version.switch.switch import Switch
 from deploy.cluster.setup_files import format_checksums
@@ -175,6 +180,11 @@ class SwitchingCluster(StoppedCluster):
     def _set_service_state(self, node, state):
         super()._set_service_state(node, state)
         node.part_failed = node.name in self.broken_parts and node.target_reached
+
+    def is_starting_canary(self, node):
+        """A new version has the same time for its migration in place as after a move."""
+        is_restarting = self.get_phase(node.name) == SwitchPhase.RESTARTING
+        return is_restarting or super().is_starting_canary(node)
 
     def _compute_server_ages(self, node):
         """Without a check, an undated start beside the kept server would look long overdue."""
