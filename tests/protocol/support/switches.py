@@ -402,6 +402,8 @@ class SwitchingCluster(StoppedCluster):
         step, published = self.step, self.release.application
         if (step.version, step.publication) != (published.version, published.publication):
             return False
+        if any(node.up and not node.state for node in self.nodes.values()):
+            return False  # The first run after a boot waits for the timer.
         has_ended = step.state == "failed" or (step.state == "proven" and not step.node)
         is_idle = not self.programs and all(self.get_phase(name) is None for name in self.order)
         return has_ended and is_idle and len(self.list_serving_versions()) == 1
