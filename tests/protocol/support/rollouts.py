@@ -13,6 +13,7 @@ import pytest
 
 from deploy.release.signing import encrypt_text
 from tests.protocol.simulator.services import LIMIT_STARTS
+from tests.protocol.simulator.units import PART
 from tests.protocol.support.clusters import AGENT, DEFAULT_PACE, patch_clock_and_systemd
 from tests.protocol.support.patching import PatchingCluster, with_start_seconds
 from tests.protocol.support.releases import make_release
@@ -182,6 +183,9 @@ class RolloutCluster(PatchingCluster):
         if argv[1] == "reset-failed":
             self.current.service_failed = False
             self.current.service_starts.clear()
+            # A random fault may fail this unit although the cluster does not list it.
+            if PART in argv or PART not in self.conditions.extra_units:
+                self.current.part_failed = False
             if self.current.service == "failed":
                 self.current.service = "stopped"
         elif argv[-1] != "setup.service":
