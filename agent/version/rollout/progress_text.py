@@ -46,6 +46,10 @@ def describe_rollout_progress(
     has_turn = is_unprompted or step.node == context.node_name
     if step.state == RolloutState.WAITING or not has_turn:
         message = describe_rollout_wait(version, step, context)
+        setup_problem = find_version_setup_problem(paths, state)
+        if setup_problem and step.node is None and step.state != RolloutState.WAITING:
+            # A new VM installs the version at its first boot, without a turn.
+            message = describe_version_setup(version, setup_problem).message
         if is_passed_over(paths, state, application, context):
             message = f"the rollout of version {version} has skipped the node, which keeps trying"
         return Reason("application_waits", message, version=version)
