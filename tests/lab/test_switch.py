@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from agent.version.switch.restart import GATE_UNIT
 from tests.lab.support import applications
 from tests.lab.support.cluster import repeat_in_background
 from tests.lab.support.disk_lab import SLOW_SECONDS
@@ -115,6 +116,9 @@ def test_all_parts_get_new_build_in_place(tmp_path, monkeypatch, suite):
         lab.wait_for("PHP answers", lambda: fetch(8082) == "first", SLOW_SECONDS)
         database = lab.identify_database()
         setups = lab.shell("node1", "cat", "/var/log/setups")
+        # Like a connection or a cron job, this unit keeps systemd from forgetting the gate.
+        options = ("--slice=active.slice", f"--property=After={GATE_UNIT}")
+        lab.shell("node1", "systemd-run", *options, "sleep", "infinity")
         with repeat_in_background(lambda: answers.append(fetch(8081)), 0.1):
             lab.write_build("second")
             more = {f"many/{number}": "x" for number in range(2000)}

@@ -15,7 +15,7 @@ from tests.support.quick_openssl import quick_openssl  # noqa: F401 - a fixture
 make_switching_cluster = switches.make_switching_cluster
 
 FAULT_SECONDS = 40
-WRITES = {"": 60, "fails": 45}
+WRITES = {"": 61, "fails": 46}
 """For a good and a bad build, the number of writes before a second standby repeats the first."""
 
 

@@ -12,12 +12,25 @@ from agent.service.membership import describe_units
 from agent.service.systemd import (
     SERVICE_CHECK_UNIT,
 )
+from agent.util.files import read_optional_text, write_atomic
 from agent.util.paths import Paths
 from agent.util.programs import ProgramError, run_program
 from agent.version.switch.unit_plan import RestartPlan
 
 GATE_UNIT = "switch-gate.service"
 """generator.sh and the cron launcher order the units after it whose names are not known yet."""
+GATE_TEXT = """\
+[Unit]
+Description=Cluster: hold back starts while the files change
+DefaultDependencies=no
+StartLimitIntervalSec=0
+Before={gated}
+
+[Service]
+Type=oneshot
+ExecStart=sleep infinity
+SuccessExitStatus=TERM
+"""
 ALONE = "--job-mode=ignore-requirements"
 """systemd still obeys the order, but does not pass the request on to a kept unit or a socket."""
 
@@ -47,24 +60,19 @@ def list_busy_units(names: Collection[str]) -> list[str]:
     return [name for name in states if not states[name].startswith("auto-restart")]
 
 
-def close_gate(gated: Iterable[str]) -> None:
-    """Make systemd queue every start of the units, unless it does so already."""
+def close_gate(paths: Paths, gated: Iterable[str]) -> None:
+    """Make systemd queue every start of the units, unless it does so already. Raises `OSError`."""
     if list_busy_units([GATE_UNIT]):
         return
-    before = " ".join(gated)
-    settings = (
-        "Type=oneshot",
-        "DefaultDependencies=no",
-        "SuccessExitStatus=TERM",
-        f"Before={before}",
-    )
-    run_program(
-        "systemd-run",
-        *("--quiet", "--no-block", "--collect", f"--unit={GATE_UNIT}"),
-        "--description=Cluster: hold back starts while the files change",
-        *(f"--property={setting}" for setting in settings),
-        *("sleep", "infinity"),
-    )
+    # A transient unit could not be created again while a connection or a cron job refers to it.
+    file = paths.runtime_units_dir / GATE_UNIT
+    text = GATE_TEXT.format(gated=" ".join(gated))
+    if read_optional_text(file) != text:
+        write_atomic(file, text)
+    query = ("systemctl", "show", "--property=NeedDaemonReload", "--", GATE_UNIT)
+    if "NeedDaemonReload=yes" in run_program(*query, capture_stdout=True):
+        run_program("systemctl", "daemon-reload")
+    run_program("systemctl", "start", "--no-block", GATE_UNIT)
 
 
 def open_gate() -> None:

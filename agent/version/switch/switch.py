@@ -128,7 +128,7 @@ class Switch:
                 lambda: self.order.permit == self.report.request, "the agent did not answer", 0.05
             )
             notify_systemd(f"WATCHDOG_USEC={WATCHDOG_SECONDS * 10**6}")
-            close_gate(plan.gated)
+            close_gate(self.paths, plan.gated)
             plan = self.plan()
             if not plan.jobs or time.monotonic() >= deadline:
                 return plan
@@ -193,7 +193,7 @@ class Switch:
         """Bring the old files and processes back, and say so if a failover has to do that."""
         notify_systemd(f"WATCHDOG_USEC={WATCHDOG_SECONDS * 10**6}")
         first_plan = RestartPlan(**json.loads(self.saved_plan.read_bytes()))
-        close_gate(first_plan.gated)
+        close_gate(self.paths, first_plan.gated)
         if unit := find_lost_unit(first_plan.kept):
             self.update_report(SwitchPhase.UNDOING, obstacle=f"{unit} failed or exited")
         now = self.plan()

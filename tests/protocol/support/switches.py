@@ -107,6 +107,7 @@ class SwitchingCluster(StoppedCluster):
         super().install(name, text)
         paths = self.paths[name]
         (paths.agent_unit.parent / "active.target.wants" / PART).touch()
+        paths.runtime_units_dir.mkdir(parents=True, exist_ok=True)
         paths.setup_checksums.write_text(format_checksums(list_version_files(text)))
         self.run_installer(name, text)
 
@@ -307,7 +308,7 @@ class SwitchingCluster(StoppedCluster):
             busy = [unit for unit in shown if unit["ActiveState"] not in ("inactive", "failed")]
             return "".join(f"{unit['Id']} loaded {unit['ActiveState']} running\n" for unit in busy)
         assert PART not in units, f"{argv} touches the kept server"
-        if argv[0] == "systemd-run":
+        if argv[1] == "start" and GATE_UNIT in units:
             self.closed_gates.add(node.name)
         elif argv[1] == "stop" and GATE_UNIT in units:
             self.closed_gates.discard(node.name)
