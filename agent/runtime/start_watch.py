@@ -110,6 +110,15 @@ def find_escape(paths: Paths) -> str:
     return describe_escape(watch.escaped[0]).message if watch and watch.escaped else ""
 
 
+def find_running_suspect(paths: Paths) -> str:
+    """Return what a start has left running outside the service at the moment, or "" if nothing."""
+    watch: StartWatch | None = read_json(paths.start_watch, StartWatch)
+    for group in review_suspects(paths, watch).suspects if watch else ():
+        if has_processes(paths, group) and not is_in_kill_list(paths, group):
+            return describe_escape(group).message
+    return ""
+
+
 def mark_first_start(paths: Paths, term: int) -> None:
     """Record that a term's start is the first one of a new cluster."""
     if watch := read_start_watch(paths, term):

@@ -6,6 +6,7 @@ import pytest
 
 from agent.runtime.start_watch import StartWatch, save_start_watch
 from agent.version.switch.order import SwitchPhase
+from tests.agent.test_escaped_starts import Group, create_group
 from tests.protocol.simulator.agents import load_agent
 from tests.protocol.support import switches
 from tests.protocol.support.clusters import AGENT
@@ -136,6 +137,16 @@ def test_process_that_escapes_from_a_bad_build_is_ended_by_a_failover(cluster):
     cluster.run_for(40)
     assert cluster.active_history()[:2] == ["node1", "node2"]
     cluster.assert_ends_with_one_version("one")
+
+
+@pytest.mark.parametrize(("slice_name", "moves"), [("system", True), ("active", False)])
+def test_process_of_a_build_that_crashes_at_once_is_ended_by_a_failover(cluster, slice_name, moves):
+    cluster.version_faults["two"] = "fails"
+    cluster.change("two")
+    cluster.wait_for(lambda: ("node1", "two") in cluster.starts)
+    create_group(cluster.paths["node1"], Group(f"{slice_name}.slice/helper.service"))
+    cluster.assert_ends_with_one_version("one")
+    assert ("node2" in cluster.active_history()) == moves
 
 
 def test_service_with_an_escaped_process_moves_for_its_next_build(cluster):

@@ -14,7 +14,12 @@ from agent.protocol.rollout_reason import describe_rollout_reason
 from agent.protocol.state import RolePhase
 from agent.rules.effects import CycleResult
 from agent.rules.version_rollout import find_newest_rollout_step, is_step_committed
-from agent.runtime.start_watch import complete_start_watch, find_escape, reopen_start_watch
+from agent.runtime.start_watch import (
+    complete_start_watch,
+    find_escape,
+    find_running_suspect,
+    reopen_start_watch,
+)
 from agent.service.service_status import format_units
 from agent.util.clocks import read_raw_clock
 from agent.util.files import read_optional_text
@@ -226,7 +231,11 @@ class SwitchDirector:
             return self.report.obstacle
         if abs(read_raw_clock() - self.order.undo_at) > start_seconds:
             return f"the old version has not come back within {start_seconds:.0f} s"
-        return self.report.obstacle or find_escape(self.paths)
+        obstacle = self.report.obstacle or find_escape(self.paths)
+        if not obstacle and self.report.phase == SwitchPhase.ENDED:
+            # A build that has crashed at once is undone before its suspects are judged.
+            return find_running_suspect(self.paths)
+        return obstacle
 
     @property
     def has_unreported_failure(self) -> bool:
