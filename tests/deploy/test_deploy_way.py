@@ -3,6 +3,7 @@
 import pytest
 
 from agent.config.service_stop import ServiceStop
+from agent.runtime.start_watch import describe_escape
 from agent.util.reason import Reason
 from deploy.release.service_stop import set_service_stop
 from deploy.release.signing import find_signing_key
@@ -76,6 +77,16 @@ def test_line_compares_with_the_version_that_serves(app):
     assert find_way(app) == ""  # This is the version that serves.
     change_build(app)
     assert_names(find_way(app), "in place")
+
+
+def test_escaped_process_moves_the_service(app):
+    write_tree(app.folder, PROJECT)
+    app.publish("--no-wait")
+    change_build(app)
+    warnings = [describe_escape("system.slice/helper.service")]
+    status = {"application": app.application.version, "warnings": warnings}
+    app.cluster.extra_status = lambda _name: status
+    assert_names(find_way(app), "moves", "outside your units")
 
 
 def test_key_is_named_only_if_it_would_have_spared_the_move(app):

@@ -43,6 +43,9 @@ def describe_deploy_way(cluster: RunningCluster, release: Release, local: LocalV
     settings = find_changes(previous.settings.by_name, release.settings.by_name)
     if names := settings.keys() & list_settings(Delivery.ROLLOUT):
         return f"{MOVE}, because of the change to `{min(names)}`."
+    warnings = (each for node in cluster.nodes if node.is_elected for each in node.warnings)
+    if any(warning.code == "start_escaped" for warning in warnings):
+        return f"{MOVE}, because the last start has left a process outside your units."
     key_file = StateDir(cluster.folder or Path()).key_file
     new = Version(entry, key_file, local.setup.get) if local.setup else cluster.open_version(entry)
     before, after = (decrypt_secrets(each, key_file) or {} for each in (serving, entry))
