@@ -151,6 +151,12 @@ def test_yearly_script_is_accepted_if_a_crontab_runs_it():
     assert "bill" in build(files, SERVICE + table)
 
 
+def test_yearly_script_is_accepted_beside_anacron():
+    files = {"shop.service": PLAIN_UNIT, "bill": "#!/bin/sh\nbill\n"}
+    table = 'packages = ["anacron"]\nfiles = { "/etc/cron.yearly/bill" = "bill" }\n'
+    assert "bill" in build(files, SERVICE + table)
+
+
 @pytest.mark.parametrize("time", ["*/90 0-23 31 12 7", "05,59 00 1 jan-mar Sun", "@midnight"])
 def test_cron_time_at_the_limits_is_accepted(time):
     assert build_with_file("/etc/cron.d/billing", f"{time} root bill 99\n")
