@@ -71,7 +71,7 @@ SYSTEMD_FILES = (
     "systemd/setup.service",
     "systemd/started@.target",
     "systemd/stop-active.service",
-    "systemd/switch.service",
+    "systemd/cluster-switch.service",
     "systemd/undo.countdown.service",
     "systemd/undo.service",
     "systemd/undo.timer",

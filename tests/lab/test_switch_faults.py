@@ -75,12 +75,12 @@ def deploy_failing_migration(lab, name):
 
 def kill_switch(lab, name):
     with expect_no_move(lab), interrupt_deploy(lab, name):
-        lab.shell("node1", "systemctl", "kill", "--signal=KILL", "switch.service")
+        lab.shell("node1", "systemctl", "kill", "--signal=KILL", "cluster-switch.service")
 
 
 def freeze_switch(lab, name):
     with expect_no_move(lab), interrupt_deploy(lab, name):
-        lab.shell("node1", "systemctl", "kill", "--signal=STOP", "switch.service")
+        lab.shell("node1", "systemctl", "kill", "--signal=STOP", "cluster-switch.service")
 
 
 def cut_power(lab, name):

@@ -10,7 +10,7 @@ from agent.util.json_codec import read_json
 from agent.util.paths import Paths
 from agent.util.string_enum import StringEnum
 
-SWITCH_UNIT = "switch.service"
+SWITCH_UNIT = "cluster-switch.service"
 
 
 class Verdict(StringEnum):

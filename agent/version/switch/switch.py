@@ -1,4 +1,4 @@
-"""Carries out the agent's order to get a version in place. switch.service runs this.
+"""Carries out the agent's order to get a version in place. cluster-switch.service runs this.
 
 A switch on the active node lives only while its order and its term do. In every other case, which
 includes a crash of this program, the old files come back.
@@ -297,7 +297,7 @@ class Switch:
             self.give_up(str(error))
         except OSError as error:
             print(error)  # It might contain private details.
-            self.give_up("the files could not be changed; see `journalctl -u switch`")
+            self.give_up("the files could not be changed; see `journalctl -u cluster-switch`")
         open_gate()
         notify_systemd("WATCHDOG_USEC=0")  # A sync can take long.
         if self.paths.switch_journal.exists():
