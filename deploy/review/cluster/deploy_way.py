@@ -37,20 +37,27 @@ def describe_deploy_way(cluster: RunningCluster, release: Release, local: LocalV
     serving = cluster.serving_entry
     if not serving or serving.version != cluster.proven_version or serving.version == entry.version:
         return ""
-    if previous.files != release.files:
-        return f"{MOVE}, because the release has a new agent."
-    # The nodes take such a setting as they take a new agent.
-    settings = find_changes(previous.settings.by_name, release.settings.by_name)
-    if names := settings.keys() & list_settings(Delivery.ROLLOUT):
-        return f"{MOVE}, because of the change to `{min(names)}`."
-    warnings = (each for node in cluster.nodes if node.is_elected for each in node.warnings)
-    if any(warning.code == "start_escaped" for warning in warnings):
-        return f"{MOVE}, because the last start has left a process outside your units."
+    if cause := find_cause_outside_version(cluster, previous, release):
+        return f"{MOVE}, because {cause}."
     key_file = StateDir(cluster.folder or Path()).key_file
     new = Version(entry, key_file, local.setup.get) if local.setup else cluster.open_version(entry)
     before, after = (decrypt_secrets(each, key_file) or {} for each in (serving, entry))
     secrets = [name for name, how in find_changes(before, after).items() if how == "changed"]
     return describe_step(cluster.serving_version, new, secrets)
+
+
+def find_cause_outside_version(cluster: RunningCluster, previous: Release, release: Release) -> str:
+    """Return why the service moves whatever the new version contains, or "" if nothing does."""
+    if previous.files != release.files:
+        return "the release has a new agent"
+    # The nodes take such a setting as they take a new agent.
+    settings = find_changes(previous.settings.by_name, release.settings.by_name)
+    if names := settings.keys() & list_settings(Delivery.ROLLOUT):
+        return f"of the change to `{min(names)}`"
+    warnings = (each for node in cluster.nodes if node.is_elected for each in node.warnings)
+    if any(warning.code == "start_escaped" for warning in warnings):
+        return "the last start has left a process outside your units"
+    return ""
 
 
 def describe_step(old: Version, new: Version, secrets: Collection[str]) -> str:
