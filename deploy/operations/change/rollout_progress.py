@@ -60,11 +60,11 @@ class ProgressLog:
         self.last_messages: dict[str, str] = {}
         self.reported_writes: set[str] = set()
 
-    def report(self, name: str, message: str) -> None:
+    def report(self, name: str, message: str, label: str = "") -> None:
         """Print a message, unless it is empty or repeats the last one apart from durations."""
         stable_text = remove_durations(message)
         if message and self.last_messages.get(name) != stable_text:
-            self.print_line(f"{name}: {message}")
+            self.print_line(f"{label or name}: {message}")
             self.last_messages[name] = stable_text
 
     def print_line(self, text: str) -> None:
@@ -239,7 +239,7 @@ class RolloutMonitor:
         if serving_seconds is not None and (trial := describe_trial(view.nodes)):
             # These sentences promise a way back, but the node sees no reason to take it.
             summary = summary.replace(f" {trial}", "")
-        self.progress.report("outage", summary.rstrip("."))
+        self.progress.report("clients", summary.rstrip("."), label="outage")
         # After a slow start, the load balancer still needs its usual time to follow.
         if serving_seconds and serving_seconds > PLANNED_MOVE_SECONDS:
             self.progress.report("warning", UNSEEN_OUTAGE_WARNING)
