@@ -49,7 +49,7 @@ class Part(NamedTuple):
     """The snapshot that fills one directory."""
 
     snapshot: Snapshot
-    path: str  # This is in the snapshot.
+    path: str  # The path of the dump or the directory within the snapshot.
     script: str  # This loads a dump. It is empty for files.
 
 

@@ -85,8 +85,10 @@ def guess_unit_for_directory(
     """Return the systemd unit whose `User=` should own a new directory, or None for root.
 
     This is the unit that the directory is named after, or else the first one that has a user. But a
-    directory named after the operator's custom unit never goes to a unit from a Debian package. PHP
-    comes before such units, and one whose own directory is shared already comes last.
+    directory named after the operator's custom unit never goes to a unit from a Debian package.
+
+    If the node serves PHP, www-data comes before all packaged units. Otherwise, a packaged unit
+    comes last if one of `shared_directories` is named after it, as /var/lib/mysql is after MariaDB.
     """
     if directory.is_relative_to(DYNAMIC_STATE_PARENT):
         return None  # systemd gives it to the unit's dynamic user at each start.

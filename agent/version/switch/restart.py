@@ -64,7 +64,8 @@ def close_gate(paths: Paths, gated: Iterable[str]) -> None:
     """Make systemd queue every start of the units, unless it does so already. Raises `OSError`."""
     if list_busy_units([GATE_UNIT]):
         return
-    # A transient unit could not be created again while a connection or a cron job refers to it.
+    # The gate has a unit file, because systemd-run refuses the name of a stopped unit for as long
+    # as a connection or a cron job is ordered after that unit.
     file = paths.runtime_units_dir / GATE_UNIT
     text = GATE_TEXT.format(gated=" ".join(gated))
     if read_optional_text(file) != text:

@@ -61,7 +61,10 @@ class ProgressLog:
         self.reported_writes: set[str] = set()
 
     def report(self, name: str, message: str, label: str = "") -> None:
-        """Print a message, unless it is empty or repeats the last one apart from durations."""
+        """Print a message, unless it is empty or repeats the last one apart from durations.
+
+        The line begins with `label`, or else with `name`. Repeats are recognized by `name`.
+        """
         stable_text = remove_durations(message)
         if message and self.last_messages.get(name) != stable_text:
             self.print_line(f"{label or name}: {message}")
