@@ -21,16 +21,15 @@ from deploy.cli.status import create_screen, print_status
 from deploy.display.error_lines import MAX_ERROR_ROWS, render_error_lines
 from deploy.operations.change.apply_release import ClusterSession, build_json_result
 from deploy.operations.nodes.failure_lines import fetch_error_lines
+from deploy.operations.stop_start.data_checks import validate_data
 from deploy.operations.stop_start.hold_reports import NodeSurvey, survey_nodes
 from deploy.operations.stop_start.resume_node import StartFailure
 from deploy.operations.stop_start.start_service import (
     StartResult,
     describe_remains,
-    explain_missing_data,
     find_version_choice_of_start,
     is_stop_in_effect,
     start_service,
-    validate_restore_is_finished,
 )
 from deploy.operations.stop_start.start_version import describe_interruption_of_clients
 from deploy.operations.stop_start.stop_service import (
@@ -182,12 +181,7 @@ def start_command(session: ClusterSession, *, allow_empty: bool) -> None:
 def run_start(session: ClusterSession, *, allow_empty: bool) -> None:
     """Undo a stop, print the result, and exit."""
     survey = survey_nodes(session)
-    validate_restore_is_finished(survey)
-    if not allow_empty and (problem := explain_missing_data(survey)):
-        raise CommandError(
-            f"The service stays stopped. {problem} To start it anyway, run"
-            " `active-passive start --allow-empty`."
-        )
+    validate_data(survey, allow_empty=allow_empty)
     for warning in [*survey.describe_running_restore(), *describe_interruption_of_clients(survey)]:
         session.echo(warning)
         confirm_at_terminal()

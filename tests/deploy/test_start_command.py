@@ -56,16 +56,20 @@ def test_directory_that_was_emptied_is_served_only_on_request(cluster, nodes, ve
     cluster.run_checked("start", "--allow-empty")
 
 
-@pytest.mark.parametrize(("is_unfinished", "remedy"), [(True, "--undo"), (None, "stop")])
-def test_start_refuses_until_the_disk_shows_a_finished_restore(
-    cluster, nodes, is_unfinished, remedy
-):
+def stop_for_restore(cluster, nodes):
     nodes.edit(
         lambda release: set_service_stop(
             release, get_service_stop(release)._replace(restore_id="1")
         )
     )
     cluster.run_checked("stop")
+
+
+@pytest.mark.parametrize(("is_unfinished", "remedy"), [(True, "--undo"), (None, "stop")])
+def test_start_refuses_until_the_disk_shows_a_finished_restore(
+    cluster, nodes, is_unfinished, remedy
+):
+    stop_for_restore(cluster, nodes)
     nodes.is_restore_unfinished = is_unfinished
     assert_names(str(cluster.run("start", "--allow-empty").exception), remedy)
     assert nodes.held == set(NODES)
@@ -97,6 +101,25 @@ def test_data_that_is_not_mounted_is_not_started_unseen(cluster, nodes):
     stop_with_files(cluster, nodes)
     nodes.has_files = {}
     assert_names(str(cluster.run("start").exception), "/data", "active-passive stop")
+
+
+@pytest.mark.parametrize("has_files", [True, False])
+def test_start_right_after_a_boot_waits_for_the_data_and_checks_it(cluster, nodes, has_files):
+    stop_with_files(cluster, nodes)
+    nodes.has_files = {}
+    nodes.schedule(40, lambda: nodes.has_files.update({"/data": has_files}))
+    error = cluster.run("start").exception
+    assert nodes.runs == ([("node1", OLD)] if has_files else [])
+    assert ("no files in /data" in str(error)) != has_files
+
+
+@pytest.mark.parametrize("is_unfinished", [True, False])
+def test_start_right_after_a_boot_waits_for_the_outcome_of_a_restore(cluster, nodes, is_unfinished):
+    stop_for_restore(cluster, nodes)
+    nodes.schedule(40, lambda: setattr(nodes, "is_restore_unfinished", is_unfinished))
+    error = cluster.run("start").exception
+    assert nodes.runs == ([] if is_unfinished else [("node1", OLD)])
+    assert ("--undo" in str(error)) == is_unfinished
 
 
 def test_slow_migration_of_restored_data_is_awaited(cluster, nodes, monkeypatch):

@@ -20,7 +20,13 @@ from agent.version.rollout.failed_setup import FailedSetup
 from deploy.operations.change import rollout_progress
 from deploy.operations.change.apply_release import ClusterSession, publish_change
 from deploy.operations.nodes.access import NodeAccess, NodeAccessError
-from deploy.operations.stop_start import resume_node, start_monitor, start_version, stop_service
+from deploy.operations.stop_start import (
+    data_checks,
+    resume_node,
+    start_monitor,
+    start_version,
+    stop_service,
+)
 from deploy.release.service_stop import begin_stop, record_version_in_stop
 from deploy.status.judging import cluster_view
 from tests.deploy.support.fake_nodes import NODES
@@ -312,5 +318,6 @@ def nodes(cluster, monkeypatch):
     )
     for module in (start_monitor, resume_node, rollout_progress, start_version, stop_service):
         monkeypatch.setattr(module, "time", fast_clock)
+    monkeypatch.setattr(data_checks, "time", fast_clock)
     monkeypatch.setattr(cluster_view, "time", clock)
     return nodes
