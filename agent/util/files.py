@@ -142,7 +142,8 @@ def write_atomic(
 
 def try_write_atomic(path: Path, content: str) -> None:
     """Write a file atomically and ignore errors. Use it for files that are rewritten regularly."""
-    with contextlib.suppress(OSError):
+    # Text from a damaged JSON file can have lone surrogates, which UTF-8 cannot encode.
+    with contextlib.suppress(OSError, UnicodeEncodeError):
         write_atomic(path, content)
 
 

@@ -170,6 +170,14 @@ def test_damaged_file_causes_no_internal_error(node, data):
         assert_serves_without_errors(node)
 
 
+def test_checksums_that_are_not_unicode_cause_no_internal_error(node):
+    node.restore()
+    path = node.paths.config_dir / "application.json"
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"files": "\udce9"}))
+    assert node.run() in (0, 2), node.world.read_log()[-5:]
+    assert_no_task_failed(node)
+
+
 ABSENT_FILES = {
     "run/bootstrap/errors.json": '{"build": "", "errors": {"log": ["OSError", "full"]}}',
     "run/bootstrap/overran": "shop.service lease\n",
