@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from agent.update.embedded_files import NODE_PROGRAMS
 from agent.update.packing import pack_program
 from agent.util.refusal import parse_refusal
+from tests.agent.support.compile_cache import create_cache
 
 DATA = "/var/lib/shop"
 STORE = "/srv/active/cluster-directories"
@@ -72,6 +73,7 @@ class Node:
         self.env = os.environ | {"NAME": name, "NODE": str(self.directory), "SHARED": str(shared)}
         self.env["PATH"] = f"{self.directory}/bin:/usr/local/sbin:/usr/bin:/usr/sbin:/bin:/sbin"
         self.env |= {"CLUSTER_TERM": "1", "SERVICE_RESULT": "success"}  # systemd sets these.
+        self.env["PYTHONPATH"] = create_cache().name
         command = ["unshare", "--mount", "sh", "-euc", BOOT_SCRIPT]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         self.process = subprocess.Popen(command, env=self.env, text=True, **pipes)
