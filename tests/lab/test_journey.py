@@ -7,6 +7,7 @@ still be there. A busy host may cost a node its lease at any moment, so no step 
 or relies on a certain node being active.
 """
 
+import json
 import os
 import shutil
 import signal
@@ -30,6 +31,7 @@ from tests.lab.support.cluster import (
     run_and_check,
     run_cli,
 )
+from tests.lab.support.journals import read_histories
 from tests.lab.support.marks import with_no_lab
 from tests.lab.support.operators import read_node_keys, write_killing_ssh_keygen
 from tests.lab.support.os_updates import (
@@ -293,14 +295,26 @@ def install_good_package_update(journey):
 
 
 def list_status_problems(lab):
-    """Return the problems that `status` shows, except for kills that an expired lease explains."""
+    """Return the problems that `status` shows, except for kills that an expired lease explains.
+
+    Any other kill fails the test at once, because its warning lasts for an hour.
+    """
     endpoints = load_cluster_endpoints(LAB_STATE_DIR)
     view = fetch_cluster_view(endpoints)
     if view.verdict != Verdict.SERVED:
         return [view.summary]
     fenced_nodes = {name for _, name in lab.find_expired_leases(since=0)}
     nodes = [omit_kill(node) if node.node in fenced_nodes else node for node in view.nodes]
+    for node in nodes:
+        was_killed = any(warning.code == "stop_killed" for warning in node.warnings)
+        assert not was_killed, f"the service was killed:\n{describe_terms(node.node)}"
     return find_problems(endpoints, nodes)
+
+
+def describe_terms(name):
+    """Return when and why a node has taken and lost the role, and which units it has killed."""
+    entries = map(json.loads, read_histories(LAB_STATE_DIR)[name].splitlines())
+    return "\n".join(f"{entry['at']} {entry['reason']}" for entry in entries if "reason" in entry)
 
 
 def omit_kill(node):
