@@ -1,21 +1,22 @@
 #!/bin/sh
 # Run the quick tests as an ordinary user, who exists only in this script's namespaces.
 #
-#   sh tests/as_user.sh
+#   sh tests/as_user.sh [OPTION...]    the options are for pytest
 #
 # The user has an SSH key, a cluster, a proxy, another time zone, and a space in the checkout's path.
 # The script needs root, and the packages that `sh tests/run.sh` has installed in .venv.
 set -eu
 CDPATH="" cd -- "$(dirname "$0")/.."
 . deploy/setup.sh
-become_root tests/as_user.sh
+become_root tests/as_user.sh "$@"
 if [ "$(id -u)" != 0 ]; then
     echo "Only root can create the test's user, so the tests run as you."
-    exec sh tests/run.sh
+    exec env PYTEST_ADDOPTS="$*" sh tests/run.sh
 fi
 if [ "${1-}" != --isolated ]; then
-    exec sh tests/own_machine.sh sh tests/as_user.sh --isolated
+    exec sh tests/own_machine.sh sh tests/as_user.sh --isolated "$@"
 fi
+shift
 user_id=54321
 home=/dev/shm/home
 checkout="$home/my projects/cluster"
@@ -45,4 +46,4 @@ cd "$checkout"
 run_as_user ssh-keygen -q -t ed25519 -N "" -f $home/.ssh/id_ed25519
 run_as_user "$python" -m deploy publish --to $home/site >/dev/null
 echo "unfinished =" >cluster.toml # Any test that reads this file fails.
-run_as_user sh tests/run.sh
+run_as_user PYTEST_ADDOPTS="$*" sh tests/run.sh

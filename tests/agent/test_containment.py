@@ -40,6 +40,8 @@ from tests.agent.test_self_update import (
 )
 from tests.support.http_server import Page
 
+pytestmark = pytest.mark.rotating
+
 UNIT = "shop.service"
 
 

@@ -32,7 +32,7 @@ from tests.agent.support.notifications import (
 from tests.support.http_server import CLOSES, NOT_FOUND, SILENT, Page, open_web_servers
 from tests.support.messages import assert_names
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.rotating]
 
 NODE1_ACTIVE = f"lab: {describe_takeover('node1', '')}"
 

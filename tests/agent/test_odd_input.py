@@ -87,6 +87,7 @@ def test_damaged_heartbeat_is_refused_or_unchanged(node, data):
     assert parse_peer_page(node, damaged) in (None, parse_peer_page(node, page))
 
 
+@pytest.mark.rotating
 @seeded(200)
 @given(st.data())
 def test_odd_but_signed_heartbeat_of_one_peer_does_not_demote(node, data):
@@ -158,6 +159,7 @@ def list_own_files(node):
     return sorted(path for path in files if path.is_file() and path.suffix not in (".py", ".sh"))
 
 
+@pytest.mark.rotating
 @seeded(300)
 @given(st.data())
 def test_damaged_file_causes_no_internal_error(node, data):
@@ -192,6 +194,7 @@ ABSENT_FILES = {
 """Samples of the files that a healthy node does not have."""
 
 
+@pytest.mark.rotating
 @seeded(100)
 @given(st.data())
 def test_damaged_record_of_earlier_trouble_does_not_demote(node, data):

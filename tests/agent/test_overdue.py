@@ -30,7 +30,7 @@ from tests.agent.support.patch_agent import agent_clock
 from tests.support.http_server import NOT_FOUND
 from tests.support.messages import assert_names
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.rotating]
 
 DAY = 86_400
 

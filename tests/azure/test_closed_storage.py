@@ -10,6 +10,8 @@ from tests.azure.support.helpers import create_cluster
 from tests.azure.support.scenarios import SUBNET, add_existing_network
 from tests.support.messages import assert_names
 
+pytestmark = pytest.mark.rotating
+
 POLICIES = {
     "publicNetworkAccess": {"publicNetworkAccess": "Disabled"},
     "networkAcls.defaultAction": {"networkAcls": {"defaultAction": "Deny", "bypass": "None"}},

@@ -23,6 +23,8 @@ from tests.azure.support.fake_azure.server import (
 from tests.azure.support.helpers import list_mutations, run_up
 from tests.support.messages import assert_names, raises_naming
 
+pytestmark = pytest.mark.rotating
+
 ENCODED_MFA = base64.b64encode(MFA.encode()).decode()
 EXPIRED_SESSION_SCRIPT = """cat >&2 <<'END'
 ERROR: AADSTS70043: The refresh token has expired or is invalid due to sign-in frequency checks

@@ -11,6 +11,8 @@ from tests.support.messages import assert_names
 from tests.support.missing_program import build_path_without
 from tests.support.routes import write_program
 
+pytestmark = pytest.mark.rotating
+
 SDK = (
     "requests azure.identity azure.mgmt.compute azure.mgmt.network azure.storage.blob"
     " azure.mgmt.resource.resources azure.mgmt.storage azure.mgmt.storage.models"

@@ -16,6 +16,8 @@ from tests.azure.support.matchers import match_put
 from tests.azure.support.scenarios import IDENTITY, SUBNET, add_existing_network
 from tests.support.messages import assert_names
 
+pytestmark = pytest.mark.rotating
+
 
 def with_subscription(**state):
     """Return a function that sets attributes of the fake subscription."""
@@ -115,7 +117,6 @@ def find_setups(pattern):
         for number in range(len(find_setups(pattern)))
     ],
 )
-@pytest.mark.rotating
 def test_following_hint_resolves_azure_error(newcomer, pattern, number):
     options = find_setups(pattern)[number](newcomer)
     (error,) = follow_hints_until_created(newcomer, *(options or []))
@@ -134,7 +135,6 @@ POLICY_ERROR_SETUPS = {
 
 
 @pytest.mark.parametrize("message", POLICY_ERROR_SETUPS)
-@pytest.mark.rotating
 def test_following_hint_resolves_policy_error(newcomer, message):
     POLICY_ERROR_SETUPS[message](newcomer)
     (error,) = follow_hints_until_created(newcomer)
@@ -216,7 +216,6 @@ PREFLIGHT_ERRORS = {
 
 
 @pytest.mark.parametrize(("provoke", "facts"), PREFLIGHT_ERRORS.values(), ids=PREFLIGHT_ERRORS)
-@pytest.mark.rotating
 def test_following_hint_resolves_preflight_error(newcomer, provoke, facts):
     options = provoke(newcomer)
     (error,) = follow_hints_until_created(newcomer, *(options or []))

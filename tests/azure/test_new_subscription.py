@@ -15,6 +15,8 @@ from tests.azure.support.helpers import create_cluster, list_mutations
 from tests.azure.support.matchers import match_put
 from tests.support.messages import assert_names
 
+pytestmark = pytest.mark.rotating
+
 ROLE_MISSING = "`az role assignment create --role"
 SMALLEST_SIZE = "Standard_F1als_v7"
 

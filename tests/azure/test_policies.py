@@ -16,6 +16,8 @@ from tests.azure.support.scenarios import (
 )
 from tests.support.messages import assert_names
 
+pytestmark = pytest.mark.rotating
+
 CUSTOM_SITE_URL = "http://releases.corp.example"
 
 

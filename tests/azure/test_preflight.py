@@ -25,6 +25,8 @@ from tests.azure.support.scenarios import (
 )
 from tests.support.messages import assert_names
 
+pytestmark = pytest.mark.rotating
+
 
 def with_deleted_vm(prepare):
     """Return a function that runs `prepare` and then deletes the VM of node2."""

@@ -12,6 +12,8 @@ from tests.azure.support.templates import deploy_template, generate_template
 from tests.support.messages import assert_names
 from tests.support.released import PREVIOUS_RELEASE, extract_source
 
+pytestmark = pytest.mark.rotating
+
 READY = {
     "notify": "https://hooks.contoso.com/shop",
     "patch_window": "Sun 02:00",

@@ -42,6 +42,8 @@ from tests.azure.support.simulated_nodes import open_node_servers
 from tests.deploy.support.fake_nodes import NODES
 from tests.support.messages import names
 
+pytestmark = pytest.mark.rotating
+
 ALL_CHECKS = {check.run: check for check in (CREATION_CHECK, *CLUSTER_CHECKS, DELETION_CHECK)}
 
 
@@ -348,7 +350,6 @@ def test_each_row_has_a_test_in_which_its_claim_is_false():
     list_cases(FALSE_CLAIMS, VERDICT_DIFFERENT)
     + list_cases(MISSING_PRECONDITIONS, VERDICT_SKIPPED),
 )
-@pytest.mark.rotating
 def test_row_does_not_pass_without_seeing_its_claim(world, monkeypatch, function, fault, expected):
     monkeypatch.setattr(node_checks, "PAGE_READY_TIMEOUT_SECONDS", 0)
     monkeypatch.setattr(node_checks, "RECOVERY_TIMEOUT_SECONDS", 1)

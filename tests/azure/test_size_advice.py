@@ -10,6 +10,8 @@ from tests.azure.support.hints import YES, follow_hint, get_hint
 from tests.azure.support.prove import init_mariadb, install_ssh
 from tests.support.messages import assert_names
 
+pytestmark = pytest.mark.rotating
+
 DEFAULT = "Standard_B2als_v2"
 CONFIDENTIAL = "Standard_DC2as_v6"
 DEBIAN_12 = "Debian:debian-12:12-gen2:latest"
@@ -104,7 +106,6 @@ def test_advice_on_another_region_describes_its_size(operator):
 
 
 @pytest.mark.parametrize("command", ["up", "prove"])
-@pytest.mark.rotating
 def test_advice_on_a_policy_describes_its_size(operator, command):
     install_ssh(operator)
     operator.azure.company_sizes = ("Standard_F1als_v7", "Standard_D2s_v5")

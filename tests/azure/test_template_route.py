@@ -19,6 +19,8 @@ from tests.support.routes import (
     replace_key,
 )
 
+pytestmark = pytest.mark.rotating
+
 GROUP = f"/subscriptions/{SUBSCRIPTION}/resourceGroups/{CLUSTER}"
 READER = ("*/read",)
 CONTRIBUTOR = ("*",)

@@ -15,6 +15,8 @@ from tests.docs.support.tutorial import (
     write_program,
 )
 
+pytestmark = pytest.mark.rotating
+
 WRAPPER = """\
 #!/bin/sh
 # Send `azure` commands to the fake, and type the answers to their questions.

@@ -7,6 +7,8 @@ import pytest
 
 from tests.changed import changed, find_affected_suites
 
+pytestmark = pytest.mark.rotating
+
 
 def run_git(folder, *words):
     identity = ["-c", "user.name=me", "-c", "user.email=me@home", "-c", "init.defaultBranch=main"]

@@ -34,7 +34,7 @@ from tests.deploy.support.releases import NODES, OWN_KEY
 from tests.support.http_server import NOT_FOUND, Page
 from tests.support.messages import assert_names
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.rotating]
 
 cluster = fake_cluster.cluster
 

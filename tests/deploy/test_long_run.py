@@ -7,7 +7,8 @@ import pytest
 from deploy.util.checkout import CHECKOUT_DIR
 from tests import long_run
 
-pytestmark = pytest.mark.slow  # Each run starts pytest several times.
+# Each run starts pytest several times.
+pytestmark = [pytest.mark.slow, pytest.mark.rotating]
 
 PYTEST_INI = """
 [pytest]

@@ -24,7 +24,7 @@ from tests.deploy.support import fake_cluster
 from tests.support.messages import assert_names, raises_naming
 from tests.support.ssh_keys import make_ssh_key
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.rotating]
 
 cluster = fake_cluster.cluster
 

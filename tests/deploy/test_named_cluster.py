@@ -23,7 +23,7 @@ from tests.support.rotation import rotate_with_released_command
 from tests.support.routes import make_nodes, parse_first_boot_files
 from tests.support.ssh_keys import make_ssh_key
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.rotating]
 
 NODES = make_nodes({"db-a": "127.40.0.11", "db-b": "127.40.0.12", "db-c": "127.40.0.13"})
 MOVED = make_nodes({"db-a": "127.40.0.11", "db-b": "127.40.0.12", "db-c": "127.40.0.23"})

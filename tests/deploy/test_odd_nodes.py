@@ -33,6 +33,8 @@ from tests.support.mutants import (
     seeded,
 )
 
+pytestmark = pytest.mark.rotating
+
 cluster = fake_nodes.cluster
 
 

@@ -18,7 +18,7 @@ from tests.support.routes import (
     replace_key,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.time_limit(None)]
+pytestmark = [pytest.mark.slow, pytest.mark.time_limit(None), pytest.mark.rotating]
 
 ADDRESSES = {"db-a": "127.40.0.11", "db-b": "127.40.0.12", "db-c": "127.40.0.13"}
 BALANCER = "127.40.0.9"

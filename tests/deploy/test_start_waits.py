@@ -12,7 +12,7 @@ from tests.deploy.support.held_nodes import NEW, SETUP_ERROR
 from tests.support.http_server import Page
 from tests.support.messages import assert_names
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.rotating]
 
 cluster = fake_cluster.cluster
 journal = test_status_errors.journal

@@ -25,7 +25,7 @@ from tests.deploy.support import fake_cluster
 from tests.support.http_server import CLOSES
 from tests.support.messages import assert_names
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.rotating]
 
 cluster = fake_cluster.cluster
 CONFIG = ("--config", "cluster.toml")

@@ -2,8 +2,9 @@
 
 With `--sample=COMMIT`, these cases run:
 
-- A third of the cases of each simulation and of each test that is marked `rotating`, of those that
-  are not `long`.
+- A third of the cases of each simulation, of those that are not `long`.
+- A third of the slow cases that are marked `rotating` in each file. With `--rotate-all`, every case
+  counts as such.
 - Three of the `long` seeds of a test, for each combination of its other parameters.
 - As many `long` seeds as `@pytest.mark.sample(count)` says, or all of them for None. In a test
   without seeds, the marker limits the number of `long` cases.
@@ -31,6 +32,8 @@ SIMULATION_PARAMETERS = {
 def pytest_addoption(parser):
     description = "run only a sample of the seeds and parameters, which the hash COMMIT chooses"
     parser.addoption("--sample", metavar="COMMIT", help=description)
+    description = "with --sample, run only a third of the cases of every file"
+    parser.addoption("--rotate-all", action="store_true", help=description)
 
 
 def select_cases_for_run(config, cases, step=3):
@@ -48,20 +51,27 @@ def get_long_case_limit(item):
     return DEFAULT_SEED_COUNT if "seed" in item.callspec.params else None
 
 
+def is_rotating(item):
+    """Return whether a case takes turns with others of its file. A quick one is not worth it."""
+    is_marked = item.get_closest_marker("rotating") and item.get_closest_marker("slow")
+    return is_marked or item.config.option.rotate_all
+
+
 def group_cases(items):
     """Return the lists of cases from each of which a sample is taken."""
     groups = defaultdict(list)
     for item in items:
-        if not hasattr(item, "callspec"):
-            continue
         test = item.nodeid.partition("[")[0]
-        parameters = item.callspec.params
+        parameters = item.callspec.params if hasattr(item, "callspec") else {}
         is_simulation = test.startswith("tests/protocol/") and SIMULATION_PARAMETERS & {*parameters}
         if item.get_closest_marker("long"):
             variant = repr(parameters | {"seed": None}) if "seed" in parameters else ""
-            groups[test, variant].append(item)
-        elif is_simulation or item.get_closest_marker("rotating"):
+            if parameters:
+                groups[test, variant].append(item)
+        elif is_simulation:
             groups[test].append(item)
+        elif is_rotating(item):
+            groups[item.path].append(item)
     return groups.values()
 
 
