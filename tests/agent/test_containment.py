@@ -40,8 +40,6 @@ from tests.agent.test_self_update import (
 )
 from tests.support.http_server import Page
 
-pytestmark = pytest.mark.rotating
-
 UNIT = "shop.service"
 
 
@@ -264,6 +262,7 @@ ALWAYS_USED = ("build_status_page", "update_notification_state", "sync_release",
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RARELY_USED + ALWAYS_USED)
+@pytest.mark.rotating
 def test_new_agent_with_contained_error_fails_each_trial(node3, name):
     configure_webhook(node3)
     old = node3.paths.agent_file.read_text()

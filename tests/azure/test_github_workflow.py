@@ -19,7 +19,7 @@ from tests.docs.support.workflow import STEPS, read_code_blocks
 from tests.support.messages import assert_names
 from tests.support.routes import open_network
 
-pytestmark = [pytest.mark.skipif(not shutil.which("jq"), reason="needs jq"), pytest.mark.rotating]
+pytestmark = pytest.mark.skipif(not shutil.which("jq"), reason="needs jq")
 
 RERUN_STEP = "Refuse a re-run of an old commit"
 RECORD_STOP = """

@@ -9,8 +9,6 @@ from tests.azure.support.helpers import list_mutations, run_up, take_snapshot
 from tests.azure.support.scenarios import NETWORK_GROUP, SUBNET, add_existing_network
 from tests.support.messages import assert_names
 
-pytestmark = pytest.mark.rotating
-
 
 def occupy_address(operator, address):
     """Add a foreign network interface that uses `address` in the existing subnet."""

@@ -16,8 +16,6 @@ from tests.support.http_server import open_web_servers
 from tests.support.messages import assert_names
 from tests.support.ssh_keys import make_ssh_key
 
-pytestmark = pytest.mark.rotating
-
 DEBIAN_12 = "Debian:debian-12:12-gen2:latest"
 DEBIAN_13 = "Debian:debian-13:13-gen2:latest"
 OLD_AGENT = "old agent"

@@ -46,8 +46,6 @@ from tests.azure.support.prove import (
 )
 from tests.support.messages import assert_names
 
-pytestmark = pytest.mark.rotating
-
 
 @pytest.fixture(autouse=True)
 def refuse_ssh(operator):

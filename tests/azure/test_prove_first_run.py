@@ -21,8 +21,6 @@ from tests.azure.support.prove import (
 )
 from tests.support.messages import assert_names
 
-pytestmark = pytest.mark.rotating
-
 LAST_VM_ERROR = "OSProvisioningTimedOut"
 ALERT = "Microsoft.Insights/metricAlerts"
 DISK = "Microsoft.Compute/disks"
@@ -137,6 +135,7 @@ OBSTACLES = {
 
 
 @pytest.mark.parametrize("obstacle", OBSTACLES)
+@pytest.mark.rotating
 def test_advice_of_prove_command_works_for_next_run(user, obstacle):
     vars(user.azure).update(OBSTACLES[obstacle])
     argv = user.build_arguments("prove", "--yes")
