@@ -1,4 +1,4 @@
-"""Compile each module of the packed programs once for all processes of a test run.
+"""Compile each module of the packed programs once for all processes that a test worker starts.
 
 A packed program compiles its modules whenever it starts, which can be half of a run's time.
 A copy of this file also serves as the `sitecustomize` of a node's Python, which may be 3.10.
